@@ -48,10 +48,9 @@ class QemuHost:
 def started_host(keepalive: tuple[int, int]) -> Iterator[QemuHost]:
     """Run a daemon with these values of ``keepalive_interval`` and ``keepalive_count``."""
     qemu = qemu_driver()
-    with started_libvirtd(PORTS, qemu, qemu.with_name("libvirt_driver_storage.so")) as daemon:
-        with (daemon.folder / "libvirtd.conf").open("a") as file:
-            file.write("keepalive_interval = {}\nkeepalive_count = {}\n".format(*keepalive))
-        daemon.restart()
+    storage = qemu.with_name("libvirt_driver_storage.so")
+    settings = "keepalive_interval = {}\nkeepalive_count = {}\n".format(*keepalive)
+    with started_libvirtd(PORTS, qemu, storage, settings=settings) as daemon:
         host = QemuHost(daemon)
         with closing(host.conn):
             yield host

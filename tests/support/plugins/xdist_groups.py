@@ -3,6 +3,7 @@
 Each worker has its own servers, so tests may kill them. Tests that use the same kind of server form
 a group (`group_of`) and run in one worker, so that each kind is started only once. These tests
 mostly wait for leases to expire and servers to restart, so there are two workers for each core.
+A worker stops its servers after each group, because even an idle cluster takes CPU time.
 A run that selects single files or uses `-k` stays in one process.
 
 Tests with the mark `real_time` form the last group, which starts when all other workers are done.
@@ -57,6 +58,8 @@ ORDER = (  # the longest group first
 FOLDERS = ("fault", "sim", "compat", "unit", "contract")
 """Tests without a group run next, one by one, in the order of these folders (slowest first)."""
 _machine_lock = pytest.StashKey[int]()
+_started_servers: dict[pytest.FixtureDef[Any], Any] = {}
+"""The fixtures of this process's shared servers, each with the request that has started it."""
 
 
 def names_used_by(item: pytest.Item) -> set[str]:
@@ -127,6 +130,21 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group(group))
         elif group == REAL_TIME:  # two workers would wait for each other
             raise pytest.UsageError(f"{item.nodeid} has both marks real_time and xdist_group")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> None:
+    if fixturedef.argname in FIXTURES:
+        _started_servers[fixturedef] = request
+
+
+@pytest.hookimpl(trylast=True)  # after the teardown of the test's own fixtures
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    """Stop the servers after the last test of a group. Only a worker runs the tests by group."""
+    if hasattr(item.config, "workerinput") and nextitem and group_of(nextitem) != group_of(item):
+        while _started_servers:
+            fixturedef, request = _started_servers.popitem()
+            fixturedef.finish(request)
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:

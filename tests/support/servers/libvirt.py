@@ -40,6 +40,8 @@ PORTS, MORE_PORTS, THIRD_PORTS = (range(_FIRST_PORT + n, _FIRST_PORT + n + 32) f
 OTHER_ROOT = os.environ.get("DISTJOB_TEST_LIBVIRT_ROOT", "")
 _KEEP_PTRACE = ("--inh-caps=+sys_ptrace", "--ambient-caps=+sys_ptrace")
 """A post-copy target needs this for userfaultfd, and sync then to read the daemon's environment."""
+_CAPABILITIES: dict[str, bytes] = {}
+"""What earlier daemons have found out about QEMU. Probing it again would take each a second."""
 INSTALL_HINT = (
     """libvirt-python: pip install -e '.[libvirt]', with libvirt-dev, pkg-config and gcc"""
 )
@@ -58,15 +60,23 @@ class Libvirtd:
     """A libvirt daemon. The path of its ``folder`` must be short enough for a socket.
 
     ``mounts`` maps mount points to the folders that only this daemon and its children see there.
+    ``settings`` has further lines for libvirtd.conf.
     """
 
     def __init__(
-        self, folder: Path, ports: range, *drivers: Path, mounts: Mapping[Path, Path] | None = None
+        self,
+        folder: Path,
+        ports: range,
+        *drivers: Path,
+        mounts: Mapping[Path, Path] | None = None,
+        settings: str = "",
     ) -> None:
         self.folder = folder
         self.environment: dict[str, str] = {}
         """Further variables for the daemon, from its next start on."""
         self._mounts = mounts or {}
+        self._settings = settings
+        self._capabilities = folder / "cache/libvirt/qemu/cache/capabilities"
         self._log = folder / "log"
         self._ports = ports
         self._drivers = drivers
@@ -78,13 +88,15 @@ class Libvirtd:
         return f"{path}?socket={self.folder / 'libvirt-sock'}"
 
     def start(self) -> None:
-        for name in ("cache", "data", "drivers", "config/libvirt"):
+        for name in (self._capabilities, "data", "drivers", "config/libvirt"):
             (self.folder / name).mkdir(parents=True)
+        for name, content in _CAPABILITIES.items():
+            (self._capabilities / name).write_bytes(content)
         for driver in self._drivers:
             (self.folder / "drivers" / driver.name).symlink_to(driver)
         (self.folder / "libvirtd.conf").write_text(
             f'unix_sock_dir = "{self.folder}"\nauth_unix_rw = "none"\n'
-            f'log_outputs = "3:stderr"\nhost_uuid = "{uuid.uuid4()}"\n'
+            f'log_outputs = "3:stderr"\nhost_uuid = "{uuid.uuid4()}"\n{self._settings}'
         )
         (self.folder / "config/libvirt/qemu.conf").write_text(
             'security_driver = "none"\nstdio_handler = "file"\n'
@@ -151,6 +163,8 @@ class Libvirtd:
             conn.close()
         self._process.send_signal(signal.SIGTERM)
         self._process.wait(TIMEOUT)
+        for file in self._capabilities.glob("*.xml"):
+            _CAPABILITIES[file.name] = file.read_bytes()
 
 
 def _daemon() -> list[str]:
@@ -196,14 +210,12 @@ def qemu_driver() -> Path:
 
 
 @contextmanager
-def started_libvirtd(
-    ports: range, *drivers: Path, mounts: Mapping[Path, Path] | None = None
-) -> Iterator[Libvirtd]:
+def started_libvirtd(ports: range, *drivers: Path, **options: Any) -> Iterator[Libvirtd]:
     """Run a daemon in a temporary folder. The arguments are those of `Libvirtd`."""
     require_libvirt()
     prefix = f"{name_of_this_run()}-libvirt-"  # the reaper finds leftovers by this name
     with tempfile.TemporaryDirectory(prefix=prefix, ignore_cleanup_errors=True) as folder:
-        daemon = Libvirtd(Path(folder), ports, *drivers, mounts=mounts)
+        daemon = Libvirtd(Path(folder), ports, *drivers, **options)
         try:
             daemon.start()
             yield daemon
