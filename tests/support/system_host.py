@@ -108,6 +108,7 @@ def started_system_host() -> Iterator[SystemHost]:
         script = (
             f"#!{os.path.realpath(sys.executable)} -S\nimport sys\n"
             f"sys.path[:0] = ['{folder}/wheel', '{folder}/packages']\n"
+            f"sys.pycache_prefix = '{folder}/bytecode'  # the packages are read-only\n"
             "from distjob.cli import main\nmain()\n"
         )
         arguments = folder, build / "wheel", sysconfig.get_path("purelib"), ROOT, driver, script

@@ -82,9 +82,6 @@ class Scene:
             "PATH": f"{folder}/bin:{Path(sys.executable).parent}:{os.environ['PATH']}",
             "PYTHONPATH": str(folder),
             "PYTHONUNBUFFERED": "1",
-            # Without cached bytecode, each process spends most of its time on imports.
-            "PYTHONDONTWRITEBYTECODE": "",
-            "PYTHONPYCACHEPREFIX": str(folder.parents[1] / "bytecode"),
             "DISTJOB_CONFIG": str(self.config),
             "LIBVIRT_AUTOSTART": "0",
             "SCENE": str(folder),
