@@ -14,6 +14,8 @@ coordination = pytest.importorskip("tooz.coordination")
 
 @pytest.fixture
 def start(request):
+    """Provide ``start(url)``. Request a server first, or a member waits for it when it stops."""
+
     def start(url):
         member = coordination.get_coordinator(f"distjob+{url}", b"member")
         member.start()
@@ -39,7 +41,7 @@ def is_owner(lock):
 
 
 @pytest.mark.parametrize("shared", [False, True])
-def test_lock_lasts_through_an_outage_of_etcd_that_exceeds_the_ttl(start, spawn_etcd, shared):
+def test_lock_lasts_through_an_outage_of_etcd_that_exceeds_the_ttl(spawn_etcd, start, shared):
     server = spawn_etcd()
     holder = start(url := f"etcd3+http://{server.address}")
     lock = holder.get_lock(b"volume")
@@ -55,7 +57,7 @@ def test_lock_lasts_through_an_outage_of_etcd_that_exceeds_the_ttl(start, spawn_
     assert other.acquire(blocking=False)
 
 
-def test_overdue_member_asks_etcd_before_it_trusts_a_grant(start, spawn_etcd, monkeypatch):
+def test_overdue_member_asks_etcd_before_it_trusts_a_grant(spawn_etcd, start, monkeypatch):
     server = spawn_etcd()
     member = start(f"etcd3+http://{server.address}")
     with member.get_lock(b"earlier"):
@@ -67,15 +69,17 @@ def test_overdue_member_asks_etcd_before_it_trusts_a_grant(start, spawn_etcd, mo
         lease = take(wait)
         server.kill()
         age_session(member, 600)
+        monkeypatch.setattr(member._client._state, "wait", 0.1)  # for the end of the lease
         return lease
 
     monkeypatch.setattr(lock, "_take_exclusive", take_before_an_outage)
     with pytest.raises((coordination.ToozConnectionError, coordination.OperationTimedOut)):
         lock.acquire()
+    monkeypatch.undo()
     server.start()
 
 
-def test_overdue_member_does_not_enter_a_shared_lock_again(start, spawn_etcd):
+def test_overdue_member_does_not_enter_a_shared_lock_again(spawn_etcd, start):
     server = spawn_etcd()
     member = start(f"etcd3+http://{server.address}")
     lock = member.get_lock(b"volume")
