@@ -63,6 +63,15 @@ def zookeeper(zookeeper_server):
 
 
 OTHER = "test-0123456789abcdef-other"
+LEAVES_JOBS = """
+import subprocess, sys, distjob, pytest
+from distjob.config import load
+@pytest.fixture
+def distjob_store_settings(): return {"session": {"ttl": 40}, "history": True}
+def test_jobs_and_a_history_are_left(distjob_store):
+    with distjob.connect() as jobs, jobs.begin("other", "modify"):
+        jobs.begin_async("vm", "backup", limits={"pool": 1}).detach()
+"""
 OWN_NAMESPACES = f"""
 def test_own_namespaces_are_empty_and_distinct(distjob_store):
     from msgspec.structs import replace
@@ -79,34 +88,32 @@ def test_own_namespaces_are_empty_and_distinct(distjob_store):
 """
 
 
-def check_run_beside_another(url, list_keys):
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("suite", "count"),
+    [
+        pytest.param(LEAVES_JOBS, 2, id="short"),
+        pytest.param(SUITE, 13, id="whole", marks=pytest.mark.third_tier),
+    ],
+)
+def test_run_beside_another_leaves_the_server_as_it_was(request, kind, suite, count):
+    url, list_keys = request.getfixturevalue(kind)
     other = {"namespace": OTHER, "session": {"ttl": 20}, "disposable": True}
     with connect({**url_to_mapping(url), **other}) as jobs, jobs.begin("vm", "modify") as lease:
         before = list_keys()
-        report = run_tests(SUITE + OWN_NAMESPACES, "-v", "--tb=short", f"--distjob-store={url}")
-        assert "13 passed" in report
+        report = run_tests(suite + OWN_NAMESPACES, "-v", "--tb=short", f"--distjob-store={url}")
+        assert f"{count} passed" in report
         assert "s3cret" not in report
         assert before
         assert list_keys() == before
         lease.check(ask=True)
 
 
-def test_run_on_redis_leaves_the_server_as_it_was(redis):
-    check_run_beside_another(*redis)
-
-
-def test_run_on_etcd_leaves_the_server_as_it_was(etcd):
-    check_run_beside_another(*etcd)
-
-
-def test_run_on_zookeeper_leaves_the_server_as_it_was(zookeeper):
-    check_run_beside_another(*zookeeper)
-
-
-def test_fixture_works_without_the_features_of_linux(redis_server):
+@pytest.mark.parametrize("store", [pytest.param("sqlite", marks=pytest.mark.third_tier), "redis"])
+def test_fixture_works_without_the_features_of_linux(redis_server, store):
     shutil.copy(ROOT / "tests/scripts/like_macos.py", "conftest.py")
-    stores = f"--distjob-store=sqlite,redis://{redis_server.address}"
-    assert "24 passed" in run_tests(SUITE, stores)
+    store = f"redis://{redis_server.address}" if store == "redis" else store
+    assert "12 passed" in run_tests(SUITE, f"--distjob-store={store}")
 
 
 def test_unusable_url_is_an_error_that_hides_the_password(redis_server):

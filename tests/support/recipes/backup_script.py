@@ -57,6 +57,7 @@ class BackupOfRunningGuest(Command):
 
     name, platform = "backup.sh", "a real guest"
     sources = ((PAGE, "./backup.sh web-1"), (f"{SCRIPTS}/backup.sh", "# backup.sh"))
+    is_running = True
 
     def __init__(self, scene, folder="backups"):
         super().__init__(scene)
@@ -70,7 +71,8 @@ class BackupOfRunningGuest(Command):
         self.guest = host.conn.defineXML(GUEST.format(name="web-1", disk=self._devices(home)))
         self.vm, self.runs, self.was_killed = self.guest.UUIDString(), 0, False
         scene.stack.callback(self.guest.undefine)
-        self.guest.create()
+        if self.is_running:
+            self.guest.create()
         scene.stack.callback(lambda: self.guest.isActive() and self.guest.destroy())
         scene.variables["LIBVIRT_DEFAULT_URI"] = host.uri
         scene.write("backup.sh", self.texts[1])
@@ -153,7 +155,4 @@ class BackupOfRunningGuest(Command):
 
 class BackupOfStoppedGuest(BackupOfRunningGuest):
     name = "backup.sh of a stopped guest"
-
-    def __init__(self, scene, folder="backups"):
-        super().__init__(scene, folder)
-        self.guest.destroy()
+    is_running = False

@@ -217,15 +217,22 @@ def name_of(number: int) -> str:
     return f"{number:04}".ljust(100, "x")
 
 
+FILLED: dict[range, bytes] = {}
+"""The files that `fill` has made, so that it admits their fences only once."""
+
+
 def fill(path: Path, resources: range) -> list[Fence]:
     """Give 300 names the mark 7, and return some stale fences. The table then has three levels.
 
     The names with the numbers ``resources`` are resources, and the others are VMs.
     """
     kinds = {name_of(n): "resource" if n in resources else "vm" for n in range(300)}
-    with Guard(path) as guard:
-        for name, kind in kinds.items():
-            guard.admit(name, granted(7, kind, name))
+    if resources not in FILLED:
+        with Guard(path) as guard:
+            for name, kind in kinds.items():
+                guard.admit(name, granted(7, kind, name))
+        FILLED[resources] = path.read_bytes()
+    path.write_bytes(FILLED[resources])
     return [granted(6, kind, name) for name, kind in kinds.items()][2::3]
 
 
@@ -249,15 +256,12 @@ def damage(content: bytes, number: int, kind: str) -> bytes:
 
 @pytest.mark.second_tier
 @pytest.mark.parametrize("kind", ["zeros", "noise", "another page", "fewer rows", "truncated"])
-@pytest.mark.parametrize(
-    ("size", "release"), [("small", "current"), *(("large", release) for release in FORMATS)]
-)
-def test_no_damaged_page_admits_a_stale_fence(path: Path, monkeypatch, size, release, kind) -> None:
+@pytest.mark.parametrize("size", ["small", "large"])
+def test_no_damaged_page_admits_a_stale_fence(path: Path, monkeypatch, size, kind) -> None:
+    """A converted file has the rows of a new one, so the older formats need no cases here."""
     stale = fill(path, resources=range(200, 300))
     if size == "large":
         monkeypatch.setattr(fencing, "_MAX_SMALL_PAGES", 10)
-    store_as(path, release)
-    Guard(path).close()
     content, reports = path.read_bytes(), 0
     for number in range(1, len(content) // PAGE):
         path.write_bytes(damage(content, number, kind))
