@@ -212,7 +212,9 @@ def test_default_keeps_the_vm_only_if_there_may_be_something_to_repair(clients, 
     ],
 )
 @pytest.mark.second_tier
+@pytest.mark.parametrize("open_store", ["memory", "memory+asyncio"], indirect=True)
 def test_options_override_the_default(clients, store, entry, option):
+    """The options choose among the results that the default has on every store."""
     run_cases(clients, store, entry, option)
 
 

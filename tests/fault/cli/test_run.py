@@ -481,34 +481,21 @@ def test_command_stopped_after_the_deadline_is_reported_as_too_late(harness: Run
 @pytest.mark.parametrize(
     ("options", "script", "stays"),
     [
-        (("--async", "migration-out"), "kill -KILL $$", True),
-        (("--async", "migration-out"), "exit 1", False),
-        (("--async", "migration-out", "--on-owner-loss", "orphan"), "exit 1", True),
+        (("--async", "backup"), "kill -KILL $$", True),
         (("--async", "migration-out"), "no-such-command", False),
         (("--async", "migration-out", "--on-owner-loss", "orphan"), "true; no-such-command", True),
-        (("--async", "migration-out", "--on-owner-loss", "orphan"), "exit 0", False),
-        (("--async", "migration-out", "--on-owner-loss", "release"), "kill -KILL $$", False),
-        (("--async", "backup", "--on-owner-loss", "orphan"), "kill -KILL $$", True),
-        (("--async", "backup"), "kill -KILL $$", True),
-        (("--async", "backup", "--on-owner-loss", "orphan"), KILL_WATCHDOG, True),
         (("--async", "migration-out"), KILL_WATCHDOG, True),
     ],
 )
 def test_orphaning_job_stays_if_its_work_may_continue(
     harness: RunHarness, options: tuple[str, ...], script: str, *, stays: bool
 ) -> None:
+    """test_leaving_run.py has the other ways of ending, with each option."""
     _, _, err = wait_for_exit(harness.run("sh", "-c", script, options=options))
     with harness.client() as client:
         # `long` is the VM's async job: a long job, such as a migration.
         assert (client.status("vm").long is not None) == stays == ("stays without an owner" in err)
     assert "libvirt sync" not in err  # it cannot end a job whose host is unknown
-
-
-def test_orphaning_job_ends_if_the_command_cannot_be_started(harness: RunHarness) -> None:
-    options = ("--async", "backup", "--on-owner-loss", "orphan")
-    assert wait_for_exit(harness.run("no-such-command", options=options))[0] == 127
-    with harness.client() as client:
-        assert client.status("vm").idle
 
 
 @pytest.mark.parametrize("stop", ["abort", "hold", "signal", "eviction"])
