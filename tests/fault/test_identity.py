@@ -192,6 +192,7 @@ def test_init_refuses_a_redis_without_the_append_only_file(site, init_sleeps):
     assert (refused.exit_code, f"has the identity {store_id}" in refused.stderr) == (78, True)
 
 
+@pytest.mark.third_tier
 @pytest.mark.parametrize("site", ["redis"], indirect=True)
 def test_demo_works_before_init_and_does_not_create_the_namespace(site):
     (file := site.folder / "distjob.yaml").write_text(json.dumps(site.settings))

@@ -11,7 +11,7 @@ from support.recipes.recipe import run_interrupted, run_undisturbed
 from support.recipes.scene import new_scene
 from support.recipes.table import NO_RECIPES, RECIPES
 
-IN_THE_GATE = {("backup.sh", "abort"), ("KubeVirt", "failure"), ("clean-up.sh", "SIGKILL")}
+IN_THE_GATE = {("KubeVirt", "failure"), ("clean-up.sh", "SIGKILL")}
 
 
 def cases():

@@ -41,7 +41,7 @@ LATER = 100
 
 @pytest.fixture
 def check(kind, request, manual_clock, quick_folder, fresh_namespace):
-    """Provide ``check(schedule)``. With ``open_store``, the gate would run only one server."""
+    """Provide ``check(schedule)``. It runs on the stores that ``kind`` names."""
     openers = openers_of(kind, request, quick_folder, fresh_namespace)
     with Guard(quick_folder / "guard.db") as guard:
         yield partial(reserved_steps.check, openers, manual_clock, guard)

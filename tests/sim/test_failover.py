@@ -38,14 +38,17 @@ def test_no_two_leases_are_valid_together(part):
     assert event_counts["appended"] >= 200
 
 
+@pytest.mark.third_tier
 def test_leases_overlap_without_the_pause():
     assert_violates("mutual exclusion", pauses=False)
 
 
+@pytest.mark.third_tier
 def test_leases_overlap_if_a_surviving_session_does_not_verify_its_jobs():
     assert_violates("mutual exclusion", lambda patch: patch.replace(verify, lambda *_: iter(())))
 
 
+@pytest.mark.third_tier
 def test_an_orphaning_job_is_lost_if_no_replica_confirms_it():
     """Such a job outlives its owner's session, so no pause can make up for its loss."""
     assert_violates(
@@ -53,5 +56,6 @@ def test_an_orphaning_job_is_lost_if_no_replica_confirms_it():
     )
 
 
+@pytest.mark.third_tier
 def test_a_waiter_is_late_if_it_does_not_claim_its_job_after_the_pause():
     assert_violates("liveness", lambda patch: patch.setattr(JobRecord, "due", lambda _: ()))

@@ -261,7 +261,6 @@ def example_folder(request, tmp_path):
     return tmp_path
 
 
-@pytest.mark.second_tier
 def test_one_command_starts_a_service_that_refuses_shows_progress_and_cancels(
     start, example_folder
 ):

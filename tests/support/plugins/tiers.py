@@ -21,6 +21,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import is_hypothesis_test
@@ -35,9 +36,8 @@ PARTS = ("stores", "clusters", "production", "libvirt", "hosts", "other")
 CLUSTERS = frozenset({"redis_cluster", "redis_sentinel", "etcd_cluster", "zookeeper_cluster"})
 STORE_FOLDERS = ("fault/redis/", "fault/etcd/", "fault/zookeeper/")
 """These test each store's failover. Elsewhere, a cluster repeats the test of a single server."""
-APIS = ("threads", "blocking", "asyncio")
 _TABLES = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
-FILES, CASES, ONE_API = _TABLES["files"], _TABLES["cases"], _TABLES["one_api"]
+FILES, CASES, SAMPLED = _TABLES["files"], _TABLES["cases"], _TABLES["sampled"]
 NOT_IN_FIRST_TIER = CLUSTERS | {"spawn_newer_etcd", "browser", "libvirtd", "hooked_hosts"}
 
 
@@ -74,28 +74,44 @@ def tier_of_file(file: str) -> int:
     return next((tier for pattern, tier in FILES.items() if matches(file, pattern)), 1)
 
 
-def variant_of(item: pytest.Item) -> str:
-    """Return the store and API of a test that uses ``open_store``, such as "etcd+asyncio"."""
-    variant = item.callspec.params.get("open_store") if hasattr(item, "callspec") else None
-    return variant if variant in KINDS_AND_APIS else ""
+@functools.cache
+def _entries_for(test: str) -> tuple[list[str], dict[str, int]]:
+    """Return a test function's sampled parameters, and its entries in the table of cases."""
+    names = [name for pattern in SAMPLED if matches(test, pattern) for name in SAMPLED[pattern]]
+    return names, {case: CASES[case] for case in CASES if matches(test, case.partition("[")[0])}
 
 
-def repetition_of(item: pytest.Item) -> str:
-    """Return the parameter of which the gate runs only one value, or "" if it runs all."""
-    if (variant := variant_of(item)).partition("+")[0] in ("redis", "etcd", "zookeeper"):
-        return variant
-    parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
-    api = next((value for value in parameters if value in APIS), "")
-    return api if api and any(matches(item.nodeid, pattern) for pattern in ONE_API) else ""
+def _parameters_of(item: pytest.Item) -> dict[str, Any]:
+    return item.callspec.params if hasattr(item, "callspec") else {}
+
+
+def store_of(item: pytest.Item) -> str:
+    """Return the store of a test that uses ``open_store``, such as "etcd" for "etcd+asyncio"."""
+    variant = _parameters_of(item).get("open_store")
+    return variant.partition("+")[0] if variant in KINDS_AND_APIS else ""
+
+
+def sampled_parameters(item: pytest.Item) -> set[str]:
+    """Return the parameters of a case of whose values the gate runs only one combination."""
+    parameters, (listed, _) = _parameters_of(item), _entries_for(item.nodeid.partition("[")[0])
+    names = parameters.keys() & listed
+    if store_of(item):
+        names.add("open_store")
+    is_in_memory = any(str(parameters[name]).startswith("memory") for name in names)
+    return set() if is_in_memory else names
 
 
 def sample(items: Iterable[pytest.Item]) -> set[pytest.Item]:
-    """Choose one repetition of each test, by a hash so that a failure repeats."""
+    """Choose one repetition of each case, by a hash so that a failure repeats."""
     repetitions = defaultdict(list)
     for item in items:
-        if (value := repetition_of(item)) and _own_tier(item) < 3:
-            test, _, parameters = item.name.partition("[")
-            repetitions[item.parent, test, parameters.replace(value, "", 1)].append(item)
+        if (names := sampled_parameters(item)) and _own_tier(item) < 3:
+            others = [
+                value if isinstance(value, str) else id(value)  # a value may be unhashable
+                for name, value in _parameters_of(item).items()
+                if name not in names
+            ]
+            repetitions[item.nodeid.partition("[")[0], *others].append(item)
     return {
         min(cases, key=lambda item: hashlib.sha256(item.name.encode()).digest())
         for cases in repetitions.values()
@@ -103,26 +119,26 @@ def sample(items: Iterable[pytest.Item]) -> set[pytest.Item]:
 
 
 def _own_tier(item: pytest.Item) -> int:
-    """Return the tier from the marks and from tiers.toml."""
+    """Return the tier from the marks, from tiers.toml, and from the use of a cluster."""
+    file = file_of(item.path)
     if item.get_closest_marker("third_tier"):
         return 3
-    tier = 2 if item.get_closest_marker("second_tier") else tier_of_file(file_of(item.path))
-    listed = [later for pattern, later in CASES.items() if matches(item.nodeid, pattern)]
-    return max([tier, *listed])
+    if CLUSTERS & names_used_by(item) and not file.startswith(STORE_FOLDERS):
+        return 3
+    tier = 2 if item.get_closest_marker("second_tier") else tier_of_file(file)
+    _, cases = _entries_for(item.nodeid.partition("[")[0])
+    return max([tier, *(later for case, later in cases.items() if matches(item.nodeid, case))])
 
 
 def tier_of(item: pytest.Item, *, sampled: bool) -> int:
     """Return the tier of a test case. ``sampled`` says whether `sample` has chosen it."""
-    file, store = file_of(item.path), variant_of(item).partition("+")[0]
-    if CLUSTERS & names_used_by(item) and not file.startswith(STORE_FOLDERS):
-        return 3
-    if repetition_of(item) and not sampled:
+    if sampled_parameters(item) and not sampled:
         return 3
     if item.get_closest_marker(REAL_TIME):  # the first tier must pass on a busy machine
         return max(_own_tier(item), 2)
     if is_hypothesis_test(item.function):  # its first use takes seconds in each worker
         return max(_own_tier(item), 2)
-    if store in ("", "memory") or (sampled and file == "contract/test_client.py"):
+    if store_of(item) in ("", "memory") or file_of(item.path) == "contract/test_client.py":
         return _own_tier(item)
     return max(_own_tier(item), 2)
 
@@ -141,10 +157,13 @@ def part_of(item: pytest.Item) -> str:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Keep the first tier from importing later files, which may need the ``dev`` extra."""
-    if selected_tier(config) != "1" or not collection_path.is_relative_to(TESTS):
+    """Import no file that has only later tests. It takes time, and may need the ``dev`` extra."""
+    if not collection_path.is_relative_to(TESTS):
         return None
-    return tier_of_file(file_of(collection_path)) > 1 or None
+    tier, tier_of_path = selected_tier(config), tier_of_file(file_of(collection_path))
+    if tier == "2" and tier_of_path == 3 and collection_path.suffix == ".py":
+        return "second_tier" not in collection_path.read_text() or None
+    return (tier == "1" and tier_of_path > 1) or None
 
 
 @pytest.hookimpl(tryfirst=True)  # -k must not change the sample

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from hypothesis import is_hypothesis_test
 
 from support.servers import FIXTURES
 
@@ -32,6 +33,8 @@ this group therefore gets no further group, and every test that forks belongs to
 to no other.
 """
 FORKS = "forks"
+HYPOTHESIS = "hypothesis"
+"""In each process that uses it, Hypothesis first takes seconds to read the source."""
 REAL_TIME = "real_time"
 MAX_WORKERS = 8
 """Each needs about 240 MB and its own servers, and more would only wait for the longest group."""
@@ -53,6 +56,7 @@ ORDER = (  # the longest group first
     "simulation",
     "packaging",
     "browser",
+    HYPOTHESIS,
     FORKS,
 )
 FOLDERS = ("fault", "sim", "compat", "unit", "contract")
@@ -86,7 +90,9 @@ def _usual_group(item: pytest.Item) -> str:
         return str(marker.args[0])
     used = sorted(FIXTURES & names_used_by(item))
     if not used:
-        return FORKS if item.get_closest_marker("forks") else ""
+        if item.get_closest_marker("forks"):
+            return FORKS
+        return HYPOTHESIS if is_hypothesis_test(item.function) else ""
     if on_asyncio(item):
         return LAST if "etcd" in used[0] else used[0] + "+asyncio" * used[0].endswith("_server")
     return used[0]

@@ -21,6 +21,7 @@ TESTS = Path(__file__).parents[2]
 def item(name: str, *fixtures: str, forks: bool = False, **params: object) -> Any:
     return SimpleNamespace(
         nodeid=name,
+        function=None,
         fixturenames=fixtures,
         callspec=SimpleNamespace(params=params),
         get_closest_marker=lambda mark: mark == "forks" and forks,
