@@ -133,9 +133,9 @@ class OnAsyncio(EtcdContract):
         )
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 class TestEtcdOnAsyncio(OnAsyncio, TestEtcd):
-    pass
+    """The APIs share these operations. The gate runs the fault contract on both."""
 
 
 @pytest.mark.third_tier

@@ -146,8 +146,10 @@ class TestZookeeperEnsemble(TestZookeeper):
             yield asked
 
 
-@pytest.mark.second_tier
+@pytest.mark.third_tier
 class TestZookeeperOnAsyncio(TestZookeeper):
+    """The APIs share these operations. The gate runs the fault contract on both."""
+
     open = staticmethod(open_on_loop)
 
 

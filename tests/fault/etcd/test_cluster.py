@@ -122,6 +122,7 @@ def test_watch_resumes_on_another_member_without_losing_events(
     ]
 
 
+@pytest.mark.third_tier
 @pytest.mark.real_time
 def test_paused_member_times_out_only_one_commit(
     connect: Connect, etcd_cluster: EtcdCluster
@@ -142,6 +143,7 @@ def test_paused_member_times_out_only_one_commit(
     assert clock.monotonic() - start < 2.0
 
 
+@pytest.mark.third_tier
 @pytest.mark.real_time
 def test_reads_switch_from_a_paused_member_before_the_timeout(
     connect: Connect, etcd_cluster: EtcdCluster
@@ -195,6 +197,7 @@ def test_session_and_acknowledged_commits_survive_repeated_leader_changes(
     assert received(store, session, Woken("vm", last_version, b"x"))
 
 
+@pytest.mark.third_tier
 @pytest.mark.real_time
 def test_without_quorum_operations_fail_within_a_bounded_time(
     connect: Connect, etcd_cluster: EtcdCluster

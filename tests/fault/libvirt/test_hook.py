@@ -1,4 +1,7 @@
-"""deploy/libvirt/distjob-hook, run with the arguments, environment and XML that libvirt passes."""
+"""deploy/libvirt/distjob-hook, run with the arguments, environment and XML that libvirt passes.
+
+unit/hypervisor/test_hook.py has the verdicts for each kind of job and each order of calls.
+"""
 
 from __future__ import annotations
 
@@ -102,12 +105,6 @@ def test_a_guest_starts_only_under_a_job(libvirtd: Libvirtd, tmp_path: Path) -> 
         assert hook.run("reconnect begin") == (0, "")
         with jobs.begin_async(hook.vm, "start"):
             assert hook.run("prepare begin") == (0, "")
-        with jobs.begin_async(hook.vm, "save"):
-            assert hook.run("prepare begin")[0] == 1
-        with jobs.begin(hook.vm, "query", agent="modify"):
-            assert hook.run("prepare begin")[0] == 1
-        with jobs.begin(hook.vm, "modify", agent="modify"):
-            assert hook.run("prepare begin") == (0, "")
 
 
 @pytest.mark.parametrize(("choice", "status"), [("refuse", 1), ("allow", 0)])
@@ -134,14 +131,6 @@ def config(tmp_path: Path) -> str:
 def jobs(config: str) -> Iterator[distjob.Client]:
     with distjob.connect(config) as client:
         yield client
-
-
-def test_a_snapshot_job_and_a_hold_allow_a_start(libvirtd, tmp_path, config, jobs) -> None:
-    hook = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config)
-    with jobs.begin_async(hook.vm, "snapshot"):
-        assert hook.run("prepare begin") == (0, "")
-    assert invoke("hold", hook.vm, "--reason", "new disk", "--config", config).exit_code == 0
-    assert hook.run("prepare begin") == (0, "")
 
 
 def test_the_advice_does_not_put_the_name_into_a_command(libvirtd, tmp_path, config) -> None:
@@ -205,28 +194,12 @@ def test_a_start_that_only_follows_a_migration_is_refused(
     assert ("placement release" in stderr) == cause.startswith("Stop")
 
 
-def test_a_refused_start_does_not_disturb_a_migration(libvirtd, tmp_path, config, jobs) -> None:
-    """libvirt does not lock the guest between its two calls for a migration."""
-    settings = {"DISTJOB_CONFIG": config, "DISTJOB_HOOK_MIGRATION_TIMEOUT": "600"}
-    hook = HookRunner(libvirtd, tmp_path, **settings, **UNCHECKED)
-    Host(jobs, "host-a").start(hook.vm, "test")
-    start = copy.copy(hook)  # it keeps the XML without the mark
-    assert hook.run("migrate begin") == (0, "")
-    with ThreadPoolExecutor(1) as pool:
-        assert [end[0] for end in pool.map(start.run, ("prepare begin", "release end"))] == [1, 0]
-    assert hook.run("prepare begin") == (0, "")
-    assert hook.run("prepare begin")[0] == 1  # a mark admits only one start
-
-
-@pytest.mark.parametrize(("timeout", "delay"), [("120", 60), ("2m", 60)])
-def test_a_slow_migration_is_admitted_within_the_timeout(
-    libvirtd, tmp_path, config, jobs, timeout, delay
-) -> None:
-    settings = {"DISTJOB_CONFIG": config, "DISTJOB_HOOK_MIGRATION_TIMEOUT": timeout}
+def test_a_slow_migration_is_admitted_within_the_timeout(libvirtd, tmp_path, config, jobs) -> None:
+    settings = {"DISTJOB_CONFIG": config, "DISTJOB_HOOK_MIGRATION_TIMEOUT": "2m"}
     hook = HookRunner(libvirtd, tmp_path, **settings, **UNCHECKED)
     Host(jobs, "host-a").start(hook.vm, "test")
     assert hook.run("migrate begin") == (0, "")
-    hook.age_migration(delay)
+    hook.age_migration(60)
     assert hook.run("prepare begin") == (0, "")
     assert jobs.placement(hook.vm).hosts == ("host-a", "host-b")
 

@@ -101,7 +101,7 @@ def test_the_guides_command_protects_a_host_without_a_restart(host, url) -> None
     assert host.run(FILES).stdout == before
 
 
-@pytest.mark.parametrize("form", [pytest.param("file", marks=pytest.mark.second_tier), "url"])
+@pytest.mark.parametrize("form", ["file", "url"])
 def test_emptied_store_refuses_a_start(host, url, form) -> None:
     url = create_namespace(urlsplit(url)._replace(path="/1").geturl())  # the others keep their data
     host.run(f"echo 'redis: {{url: {url}}}' >/etc/distjob/own.yaml")

@@ -123,6 +123,7 @@ def test_sessions_and_records_survive_the_death_of_the_leader(
         receive_woken(store, session, reply.version)
 
 
+@pytest.mark.third_tier
 @pytest.mark.real_time
 @pytest.mark.parametrize("failure", ["kill", "pause"])
 def test_session_moves_to_another_server_when_its_server_fails(
