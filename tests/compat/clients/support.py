@@ -19,7 +19,7 @@ OLD_WORKER = """
                 threading.Thread(target=watch, daemon=True).start()
                 return event
 """
-"""Code for `old`, which polls often. ``when(condition)`` returns an event with which a worker stops."""
+"""Code for `old`, which polls often. ``when(condition)`` returns an event that stops a worker."""
 
 on_each_store = pytest.mark.parametrize(
     "store",
