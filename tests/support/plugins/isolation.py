@@ -87,17 +87,6 @@ class _Guarded:
         return self._function(*args, **options)
 
 
-@pytest.fixture
-def old_default_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
-    """Move the files that the error "no store is named" looks for, and return their paths."""
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    folders = ("state/distjob", "home/.local/state/distjob", "root")
-    files = [tmp_path / folder / "jobs.db" for folder in folders]
-    monkeypatch.setattr("distjob.config.unnamed.ROOT_FILE", files[-1])
-    return files
-
-
 @pytest.fixture(autouse=True)
 def used_host_paths(request: pytest.FixtureRequest) -> Iterator[set[str]]:
     """Refuse `HOST_PATHS`. Fail afterwards too, because the tested code may catch the refusal."""

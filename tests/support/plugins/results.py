@@ -32,12 +32,7 @@ class Recorder:
             seconds = sum(phase.duration for phase in phases)
             outcome = next((p.outcome for p in phases if p.failed or p.skipped), "passed")
             with self._file.open("a") as file:
-                file.write(f"{seconds:.2f}\t{outcome}\t{without_group(report.nodeid)}\n")
-
-
-def without_group(nodeid: str) -> str:
-    """Remove the suffix that older releases of xdist add to the id of a test in a group."""
-    return nodeid.rpartition("@")[0] if nodeid.rfind("@") > nodeid.rfind("]") else nodeid
+                file.write(f"{seconds:.2f}\t{outcome}\t{report.nodeid}\n")
 
 
 def normalized(nodeid: str) -> str:
