@@ -110,7 +110,8 @@ def test_redacted_removes_any_password_from_a_url(
     shown = redacted(f"{scheme}{user}:{password}{rest}")
     assert password not in shown
     assert "other" not in shown
-    assert shown.startswith(f"{scheme}{user}:***@")
+    # In "KEY=a@h", the value of a secret option may go on after the "@", so the host is hidden too.
+    assert shown.startswith(f"{scheme}{user}:***" + ("" if "=" in password else "@"))
 
 
 @pytest.mark.parametrize(
