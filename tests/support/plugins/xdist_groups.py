@@ -14,6 +14,7 @@ from __future__ import annotations
 import fcntl
 import gc
 import os
+import zlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -59,8 +60,11 @@ ORDER = (  # the longest group first
     HYPOTHESIS,
     FORKS,
 )
-FOLDERS = ("fault", "sim", "compat", "unit", "contract")
-"""Tests without a group run next, one by one, in the order of these folders (slowest first)."""
+LATER_FOLDERS = ("contract",)
+"""Tests without a group run next, one by one, and the short tests of these folders last.
+
+The other files are shuffled by a hash, so that tests that wait run beside tests that compute.
+"""
 _machine_lock = pytest.StashKey[int]()
 _started_servers: dict[pytest.FixtureDef[Any], Any] = {}
 """The fixtures of this process's shared servers, each with the request that has started it."""
@@ -121,12 +125,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     position = {group: number for number, group in enumerate(ORDER)}
     alone = "PYTEST_XDIST_WORKER" not in os.environ
 
-    def rank(item: pytest.Item) -> tuple[int, int, int]:
+    def rank(item: pytest.Item) -> tuple[int, ...]:
         group = group_of(item)
         if alone or group == REAL_TIME:  # in one process, the grpc.aio tests must come last
-            return 2, _usual_group(item) == LAST, 0
-        folder = item.path.relative_to(Path(__file__).parents[2]).parts[0]
-        return group == "", position.get(group, len(ORDER)), FOLDERS.index(folder)
+            return 2, _usual_group(item) == LAST
+        if group:
+            return 0, position.get(group, len(ORDER))
+        return 1, item.path.parent.name in LATER_FOLDERS, zlib.crc32(item.path.name.encode())
 
     items.sort(key=rank)
     for item in items:

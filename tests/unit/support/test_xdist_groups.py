@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -141,10 +140,7 @@ def run(folder: Path, *args: str) -> str:
     """Run pytest with the plugin on the tests in ``folder``, and return its output."""
     settings = "[pytest]\nmarkers = forks\n  real_time\nfilterwarnings = error\n"
     (folder / "pytest.ini").write_text(settings)
-    # the plugin sorts by the folders two levels up
-    (folder / "a/b").mkdir(parents=True, exist_ok=True)
-    shutil.copy(TESTS / "support/plugins/xdist_groups.py", folder / "a/b")
-    options = ("-p", "a.b.xdist_groups", "-p", "no:cacheprovider", "-q")
+    options = ("-p", "support.plugins.xdist_groups", "-p", "no:cacheprovider", "-q")
     return subprocess.run(
         [sys.executable, "-m", "pytest", *options, *args, "."],
         cwd=folder, capture_output=True, text=True, check=False, timeout=100,
