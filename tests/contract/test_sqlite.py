@@ -167,7 +167,10 @@ def track_started_commits(store: Any) -> threading.Semaphore:
     return started
 
 
+@pytest.mark.third_tier
 class TestSqliteOnAsyncio(TestSqlite):
+    """The APIs share these operations. The gate runs the fault contract on both."""
+
     @pytest.fixture
     def connect(self, tmp_path: Path, stores: list[Store]) -> Connect:
         settings = SqliteSettings(path=str(tmp_path / "jobs.db"))

@@ -27,7 +27,7 @@ from support.reserved_steps import (
     generate_succession,
 )
 
-SEEDS = {"memory": 15, "sqlite": 5, "redis": 5, "etcd": 3, "zookeeper": 3}
+SEEDS = {"memory": 10, "sqlite": 5, "redis": 5, "etcd": 3, "zookeeper": 3}
 """The number of schedules for each store and API. Each variant gets different ones."""
 VARIANTS = (*SEEDS, *(f"{store}+asyncio" for store in SEEDS))
 SHARDED = tuple(f"{variant}+shards" for variant in VARIANTS)

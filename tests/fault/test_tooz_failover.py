@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from support.sessions import renew_now
+from support.sessions import renew_now, shorten_intervals
 from support.wait import until
 
 coordination = pytest.importorskip("tooz.coordination")
@@ -69,13 +69,12 @@ def test_overdue_member_asks_etcd_before_it_trusts_a_grant(spawn_etcd, start, mo
         lease = take(wait)
         server.kill()
         age_session(member, 600)
-        monkeypatch.setattr(member._client._state, "wait", 0.1)  # for the end of the lease
+        shorten_intervals(member._client)  # the end of the lease waits for half a TTL
         return lease
 
     monkeypatch.setattr(lock, "_take_exclusive", take_before_an_outage)
     with pytest.raises((coordination.ToozConnectionError, coordination.OperationTimedOut)):
         lock.acquire()
-    monkeypatch.undo()
     server.start()
 
 

@@ -169,7 +169,7 @@ def outcomes(libvirt: Any, seed: int, folder: Path) -> list[tuple[str, object]]:
 
 @pytest.mark.parametrize(
     "seed",
-    [*range(15), *(pytest.param(seed, marks=pytest.mark.third_tier) for seed in range(15, 300))],
+    [*range(5), *(pytest.param(seed, marks=pytest.mark.third_tier) for seed in range(5, 300))],
 )
 def test_install_changes_no_outcome_and_leaves_no_job(libvirt, seed, tmp_path) -> None:
     plain = outcomes(libvirt, seed, tmp_path / "host")
