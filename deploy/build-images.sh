@@ -4,7 +4,8 @@
 #   deploy/build-images.sh [redis|etcd|zookeeper|python|libvirt ...]    default: the first three
 #
 # The images are named distjob-KIND:debian. The compose files run them like the official ones, for
-# example with DISTJOB_REDIS_IMAGE=distjob-redis:debian. The python image is a base for
+# example with DISTJOB_REDIS_IMAGE=distjob-redis:debian. Before Redis 8.12, the cluster's file also
+# needs DISTJOB_REDIS_BUS_OPTION=protected-mode. The python image is a base for
 # deploy/serve/Dockerfile, and docs/examples/control-plane runs in the libvirt image.
 #
 # The script needs apt and access to a Docker engine. It keeps an existing image unless its revision

@@ -135,7 +135,7 @@ class OnAsyncio(EtcdContract):
 
 @pytest.mark.third_tier
 class TestEtcdOnAsyncio(OnAsyncio, TestEtcd):
-    """The APIs share these operations. The gate runs the fault contract on both."""
+    """The APIs share these operations. The gate checks the asyncio I/O in the fault contract."""
 
 
 @pytest.mark.third_tier

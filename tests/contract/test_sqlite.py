@@ -169,7 +169,7 @@ def track_started_commits(store: Any) -> threading.Semaphore:
 
 @pytest.mark.third_tier
 class TestSqliteOnAsyncio(TestSqlite):
-    """The APIs share these operations. The gate runs the fault contract on both."""
+    """The APIs share these operations. The gate checks the asyncio I/O in the fault contract."""
 
     @pytest.fixture
     def connect(self, tmp_path: Path, stores: list[Store]) -> Connect:

@@ -148,7 +148,7 @@ class TestZookeeperEnsemble(TestZookeeper):
 
 @pytest.mark.third_tier
 class TestZookeeperOnAsyncio(TestZookeeper):
-    """The APIs share these operations. The gate runs the fault contract on both."""
+    """The APIs share these operations. The gate checks the asyncio I/O in the fault contract."""
 
     open = staticmethod(open_on_loop)
 
