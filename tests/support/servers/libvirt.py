@@ -41,7 +41,7 @@ OTHER_ROOT = os.environ.get("DISTJOB_TEST_LIBVIRT_ROOT", "")
 _KEEP_PTRACE = ("--inh-caps=+sys_ptrace", "--ambient-caps=+sys_ptrace")
 """A post-copy target needs this for userfaultfd, and sync then to read the daemon's environment."""
 _CAPABILITIES: dict[str, bytes] = {}
-"""What earlier daemons have found out about QEMU. Probing it again would take each a second."""
+"""The cached QEMU capabilities of earlier daemons. A new probe takes more than a second."""
 INSTALL_HINT = (
     """libvirt-python: pip install -e '.[libvirt]', with libvirt-dev, pkg-config and gcc"""
 )
