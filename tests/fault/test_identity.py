@@ -19,6 +19,7 @@ from distjob._util import clock
 from distjob.backend.identity import Identity, RequiredIdentity, WrongStore
 from distjob.backend.runtime import run_sync
 from distjob.cli import init as init_command
+from distjob.cli.demo.controller import demo_settings
 from distjob.config import load, open_backend, open_backend_async
 from distjob.errors import BackendUnavailable, ConfigError
 from distjob.store import Void
@@ -192,11 +193,14 @@ def test_init_refuses_a_redis_without_the_append_only_file(site, init_sleeps):
     assert (refused.exit_code, f"has the identity {store_id}" in refused.stderr) == (78, True)
 
 
-@pytest.mark.third_tier
 @pytest.mark.parametrize("site", ["redis"], indirect=True)
-def test_demo_works_before_init_and_does_not_create_the_namespace(site):
+@pytest.mark.parametrize("part", ["connect", pytest.param("all", marks=pytest.mark.third_tier)])
+def test_demo_works_before_init_and_does_not_create_the_namespace(site, part):
     (file := site.folder / "distjob.yaml").write_text(json.dumps(site.settings))
-    assert process("demo", "--config", file, capture_output=True).returncode == 0
+    if part == "connect":
+        open_backend(demo_settings(file, "demo", TTL)).close()
+    else:
+        assert process("demo", "--config", file, capture_output=True).returncode == 0
     with pytest.raises(ConfigError, match="has no identity"):
         site.open()
 

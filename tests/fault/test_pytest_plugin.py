@@ -55,6 +55,11 @@ def test_without_the_fixture():
     assert "2 passed" in run_tests(source)
 
 
+def test_jobs_on_sqlite_work_without_the_features_of_linux():
+    shutil.copy(ROOT / "tests/scripts/like_macos.py", "conftest.py")
+    assert "3 passed" in run_tests(SUITE, "-k", "revoke_returns or revoke_waits")
+
+
 def test_examples_of_the_guide_pass():
     Path("service.py").write_text("import distjob\njobs = distjob.connect()\n")
     shutil.copy("real.yaml", "distjob.yaml")

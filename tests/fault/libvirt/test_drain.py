@@ -293,6 +293,24 @@ def test_one_command_starts_a_service_that_refuses_shows_progress_and_cancels(
 
 
 @pytest.mark.second_tier
+def test_service_accepts_a_drain_once_and_shows_its_end(start, tmp_path):
+    require_libvirt()
+    (empty := tmp_path / "host.xml").write_text("<node/>")
+    hosts = {name: {"uri": f"test://{empty}"} for name in ("host-a", "host-b")}
+    settings = {"sqlite": {"path": str(tmp_path / "jobs.db")}, "history": True}
+    (config := tmp_path / "distjob.yaml").write_text(json.dumps(settings))
+    env = os.environ | {"DRAIN_HOSTS": json.dumps(hosts), "DISTJOB_CONFIG": str(config)}
+    port = free_port()
+    start([sys.executable, "-m", "uvicorn", "service:app", f"--port={port}"], cwd=EXAMPLE, env=env)
+    until(lambda: answers(port), TIMEOUT)
+    path, key = f"{DRAINS}?target=host-b", {"Idempotency-Key": "1"}
+    status, body = call(port, "POST", path, **key)
+    assert (status, body) == (202, call(port, "POST", path, **key)[1])
+    assert call(port, "POST", f"{DRAINS}?target=nowhere")[0] == 400
+    assert call(port, "GET", f"{DRAINS}/{body['ticket']}?wait={TIMEOUT}")[1]["state"] == "done"
+
+
+@pytest.mark.second_tier
 def test_migration_is_done_if_its_guest_has_left_while_it_waited(
     monkeypatch, fresh_namespace, example_folder
 ):

@@ -60,7 +60,7 @@ def assert_has_failed_without_a_trace(backup, process):
 
 
 @pytest.mark.second_tier
-@pytest.mark.parametrize("how", ["Ctrl-C", "Ctrl-C held down", "hangup", "SIGKILL of run"])
+@pytest.mark.parametrize("how", ["Ctrl-C", "Ctrl-C held down", "hangup", "abort", "SIGKILL of run"])
 def test_copy_has_stopped_when_the_next_job_begins(backup, how) -> None:
     process = start_endless_copy(backup)
     assert backup.is_locked()
@@ -69,6 +69,8 @@ def test_copy_has_stopped_when_the_next_job_begins(backup, how) -> None:
         process.popen.kill()
         until(lambda: not list(backup.folder.iterdir()), TIMEOUT)  # long before the TTL ends
         backup.finish(process)
+    elif how == "abort":
+        backup.scene.jobs.abort(backup.vm)
     elif how == "Ctrl-C held down":
         until(lambda: process.has_exited or os.killpg(process.popen.pid, signal.SIGINT), TIMEOUT)
     else:
