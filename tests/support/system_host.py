@@ -105,10 +105,12 @@ def started_system_host() -> Iterator[SystemHost]:
         subprocess.run(command, cwd=ROOT, check=True, capture_output=True)
         with zipfile.ZipFile(next(build.glob("*.whl"))) as wheel:
             wheel.extractall(build / "wheel")
+        # The packages are read-only. They have bytecode, unless this run keeps its own elsewhere.
+        bytecode = f"{folder}/bytecode" if sys.pycache_prefix else None
         script = (
             f"#!{os.path.realpath(sys.executable)} -S\nimport sys\n"
             f"sys.path[:0] = ['{folder}/wheel', '{folder}/packages']\n"
-            f"sys.pycache_prefix = '{folder}/bytecode'  # the packages are read-only\n"
+            f"sys.pycache_prefix = {bytecode!r}\n"
             "from distjob.cli import main\nmain()\n"
         )
         arguments = folder, build / "wheel", sysconfig.get_path("purelib"), ROOT, driver, script
