@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import re
 import tomllib
 from collections import defaultdict
 from collections.abc import Iterable
@@ -156,13 +157,24 @@ def part_of(item: pytest.Item) -> str:
     return "stores" if FIXTURES & names and "browser" not in names else "other"
 
 
+@functools.cache
+def may_have_second_tier(path: Path) -> bool:
+    """Judge a file by its text. The other tiers import it, and fail if that has hidden a test."""
+    file = file_of(path)
+    if tier_of_file(file) == 3:
+        return "second_tier" in path.read_text()
+    if tier_of_file(file) == 1 and file.startswith("unit/"):
+        return bool(re.search("second_tier|real_time|hypothesis|open_store", path.read_text()))
+    return True
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Import no file that has only later tests. It takes time, and may need the ``dev`` extra."""
+    """Import no file of another tier. That takes time, and may need the ``dev`` extra."""
     if not collection_path.is_relative_to(TESTS):
         return None
     tier, tier_of_path = selected_tier(config), tier_of_file(file_of(collection_path))
-    if tier == "2" and tier_of_path == 3 and collection_path.suffix == ".py":
-        return "second_tier" not in collection_path.read_text() or None
+    if tier == "2" and collection_path.suffix == ".py":
+        return not may_have_second_tier(collection_path) or None
     return (tier == "1" and tier_of_path > 1) or None
 
 
@@ -172,6 +184,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     selected, deselected = [], []
     for item in items:
         item.stash[TIER] = tier_of(item, sampled=item in chosen)
+        if item.stash[TIER] == 2 and not may_have_second_tier(item.path):
+            raise pytest.UsageError(f"{item.nodeid} would run nowhere; mark it second_tier")
         in_tier = tier == "all" or item.stash[TIER] == int(tier)
         (selected if in_tier and (not parts or part_of(item) in parts) else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)

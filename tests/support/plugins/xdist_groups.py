@@ -2,7 +2,7 @@
 
 Each worker has its own servers, so tests may kill them. Tests that use the same kind of server form
 a group (`group_of`) and run in one worker, so that each kind is started only once. These tests
-mostly wait for leases to expire and servers to restart, so there are two workers for each core.
+mostly wait for leases to expire and servers to restart, so there are three workers for each core.
 A worker stops its servers after each group, because even an idle cluster takes CPU time.
 A run that selects single files or uses `-k` stays in one process.
 
@@ -116,7 +116,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Return the number of workers. With 0, tests run in this process and can be debugged."""
     if is_narrowed(config) or config.option.capture == "no":
         return 0
-    return min(MAX_WORKERS, 2 * len(os.sched_getaffinity(0)))
+    return min(MAX_WORKERS, 3 * len(os.sched_getaffinity(0)))
 
 
 @pytest.hookimpl(trylast=True)

@@ -32,6 +32,7 @@ def classes() -> list[tuple[str, str, set[str]]]:
 
 
 @pytest.mark.second_tier
+@pytest.mark.xdist_group("packaging")  # so that one worker parses the source
 def test_no_error_subclass_is_defined_outside_the_errors_module() -> None:
     """A private subclass that one place handles specially looks like its parent elsewhere.
 
@@ -51,6 +52,7 @@ def test_no_error_subclass_is_defined_outside_the_errors_module() -> None:
 
 
 @pytest.mark.second_tier
+@pytest.mark.xdist_group("packaging")
 def test_store_error_is_not_a_distjob_error() -> None:
     """Otherwise a handler for `DistjobError` could catch this internal error by mistake."""
     all_classes = {name: bases for _, name, bases in classes()}

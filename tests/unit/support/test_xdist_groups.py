@@ -108,7 +108,7 @@ def test_one(number, worker_id):
     assert (len(ran), len(set(ran))) == (6, 1), output
 
 
-@pytest.mark.parametrize(("cores", "workers"), [(2, 4), (64, 8)])
+@pytest.mark.parametrize(("cores", "workers"), [(2, 6), (64, 8)])
 def test_number_of_workers_is_capped(cores, workers, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cores))
     config = SimpleNamespace(args=[], option=SimpleNamespace(keyword="", capture="fd"))
