@@ -203,6 +203,7 @@ def test_lost_reply_leaves_the_outcome_of_every_member_unknown(
 
 
 @pytest.mark.parametrize("ended", [False, True], ids=["settled", "ended"])
+@pytest.mark.second_tier
 def test_commits_that_wait_for_their_group_fail_with_their_author(
     proxy: Proxy, fresh_namespace: str, ended: bool
 ) -> None:
