@@ -443,6 +443,19 @@ def test_sync_uses_the_hooks_settings_and_warns_about_a_local_store(
     assert jobs.placement(hook.vm).hosts == ("host-b",)
 
 
+def test_sync_reports_a_guest_that_another_host_claims(
+    libvirtd, tmp_path, config, jobs, monkeypatch
+):
+    hook, metrics = HookRunner(libvirtd, tmp_path, DISTJOB_CONFIG=config), tmp_path / "distjob.prom"
+    Host(jobs, "host-a").start(hook.vm, "test")
+    options = ("--connect", libvirtd.uri("test"), "--hook-settings", tmp_path / "distjob.conf")
+    # The test driver has no statistics, like the target of a migration.
+    monkeypatch.setattr(require_libvirt().virDomain, "jobStats", lambda _: {})
+    result = invoke("libvirt", "sync", *options, "--metrics-file", metrics)
+    assert (result.exit_code, "on the hosts 'host-a' and 'host-b'" in result.stderr) == (3, True)
+    assert "\ndistjob_placement_duplicated_guests 1\n" in metrics.read_text()
+
+
 def test_sync_releases_nothing_if_libvirt_is_unreachable(tmp_path, config, jobs) -> None:
     require_libvirt()
     Host(jobs, "host-b").start("vm", "web-1")
