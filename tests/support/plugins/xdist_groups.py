@@ -60,8 +60,8 @@ ORDER = (  # the longest group first
     HYPOTHESIS,
     FORKS,
 )
-SHORT_TESTS = "tests/unit/libvirt/"
-"""Tests without a group run next, one by one. These come last, so that all workers end together.
+LATER_FOLDERS = ("contract",)
+"""Tests without a group run next, one by one, and the short tests of these folders last.
 
 The other files are shuffled by a hash, so that tests that wait run beside tests that compute.
 """
@@ -131,7 +131,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             return 2, _usual_group(item) == LAST
         if group:
             return 0, position.get(group, len(ORDER))
-        return 1, item.nodeid.startswith(SHORT_TESTS), zlib.crc32(item.path.name.encode())
+        return 1, item.path.parent.name in LATER_FOLDERS, zlib.crc32(item.path.name.encode())
 
     items.sort(key=rank)
     for item in items:
