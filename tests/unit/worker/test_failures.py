@@ -19,6 +19,10 @@ class QuotaError(OSError):
         self.pool = pool
 
 
+class OwnStaleToken(StaleToken):
+    """The libvirt wrapper adds a class named StaleToken to a process, which can be restored too."""
+
+
 class ReplyError(Exception):
     def __str__(self):
         return self.reply.decode()
@@ -40,7 +44,7 @@ def restored(error):
         QuotaError(pool="cold"),
         json.JSONDecodeError("no value", "{", 1),
         subprocess.CalledProcessError(1, ["qemu-img", "resize"], stderr=b"\xff is full"),
-        StaleToken("token 3 is stale", vm="vm", slot="sync", token=3, highest=4),
+        OwnStaleToken("token 3 is stale", vm="vm", slot="sync", token=3, highest=4),
     ],
     ids=lambda error: type(error).__name__,
 )
