@@ -159,7 +159,10 @@ def part_of(item: pytest.Item) -> str:
 
 @functools.cache
 def may_have_second_tier(path: Path) -> bool:
-    """Judge a file by its text. The other tiers import it, and fail if that has hidden a test."""
+    """Return whether a file can have a test of the second tier, without importing it.
+
+    The other tiers import the file, and fail if the answer is wrongly False.
+    """
     file = file_of(path)
     if tier_of_file(file) == 3:
         return "second_tier" in path.read_text()

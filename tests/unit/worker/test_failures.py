@@ -20,7 +20,7 @@ class QuotaError(OSError):
 
 
 class OwnStaleToken(StaleToken):
-    """The libvirt wrapper adds a class named StaleToken to a process, which can be restored too."""
+    """Has a unique name. The libvirt wrapper creates a second class that is named StaleToken."""
 
 
 class ReplyError(Exception):
