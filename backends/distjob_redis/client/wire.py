@@ -1,6 +1,6 @@
 """An asyncio connection with many outstanding commands, and helpers for all redis-py connections.
 
-redis-py sets up the connection, authenticates, encodes the commands and parses the replies. This
+redis-py sets up the connection, authenticates and parses the replies. This
 module uses four of its private names, which tests/unit/backends/test_private_names.py checks:
 
 - ``_writer``, to send at once. redis-py sends in a coroutine, so after a blocked event loop a
@@ -18,6 +18,7 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
+import hiredis
 from redis.connection import Encoder, PythonRespSerializer  # type: ignore[attr-defined]
 from redis.exceptions import (
     AuthenticationError,
@@ -38,20 +39,23 @@ _CHUNK_SIZE = 6000
 """Bytes after which the packer starts a new chunk; redis-py's default."""
 _ENCODER = Encoder("utf-8", "strict", decode_responses=False)  # type: ignore[no-untyped-call]
 _PACKER: Any = PythonRespSerializer(_CHUNK_SIZE, _ENCODER.encode)
-"""redis-py's packer in Python.
-
-hiredis passes a number to ``repr``, which runs signal handlers, and crashes the interpreter if a
-handler raises.
-"""
+"""redis-py's packer in Python, which is safe for numbers; see `pack_command`."""
+_STRING_TYPES = frozenset((bytes, str))
 
 
 def pack_command(command: Command) -> bytes:
-    """Encode a command of bytes, str and int arguments in RESP."""
+    """Encode a command of bytes, str and int arguments in RESP.
+
+    hiredis must not get a number. It passes one to ``repr``, which runs signal handlers, and it
+    crashes the interpreter if a handler raises.
+    """
+    if _STRING_TYPES.issuperset(map(type, command)):  # as in every commit
+        return hiredis.pack_command(tuple(command))
     return b"".join(_PACKER.pack(*command))
 
 
 def avoid_hiredis_packer(connection: Any) -> None:
-    """Make redis-py encode its own commands, such as SELECT, in Python too.
+    """Make redis-py encode its own commands, such as SELECT, in Python.
 
     redis-py 5.3 passes their ints to hiredis. 8.2 does not.
     """
