@@ -766,28 +766,24 @@ def _change(
     A burst of new waiters can delay the change for longer than a TTL. It is therefore retried until
     ``deadline`` for as long as the session is renewed.
     """
-    session, deadline = held.session, max(deadline, state.clock.monotonic() + GRACE)
-    while True:
-        lease.require_held(state, held)
-        until = min(deadline, session.deadline)
-        state.set_deadline(until + GRACE)
-        try:
-            update = yield from update_record(
-                state, session, held.key, lambda record: (change(record), None), deadline=until
-            )
-        except (BackendUnavailable, OutcomeUnknown):
-            if until <= state.clock.monotonic() < min(deadline, session.deadline):
-                continue
-            raise
-        except SessionEnded:
-            yield from lose_session(state, session, ENDED_BY_STORE)
+
+    def edit(record: Record) -> tuple[Record, None]:
+        return change(record), None
+
+    lease.require_held(state, held)
+    deadline = max(deadline, state.clock.monotonic() + GRACE)
+    try:
+        update = yield from update_record(
+            state, held.session, held.key, edit, deadline=deadline, while_valid=True
+        )
+    except SessionEnded:
+        yield from lose_session(state, held.session, ENDED_BY_STORE)
+    else:
+        if holder := update.snapshot.record.owned(held.ticket.id):
+            held.more = holder.more
         else:
-            if holder := update.snapshot.record.owned(held.ticket.id):
-                held.more = holder.more
-            else:
-                state.holdings.mark_missing(held)
-        lease.require_held(state, held)
-        return
+            state.holdings.mark_missing(held)
+    lease.require_held(state, held)
 
 
 def adopt(state: ClientState, vm: str, request: AdoptRequest) -> Op[HeldJob]:

@@ -17,7 +17,7 @@ ENDED_BY_STORE = "the store ended the session"
 """The loss reason of a session that the store no longer knows."""
 
 GRACE = 1.0
-"""Seconds for which a call retries while the store is unreachable, unless it waits for a job."""
+"""Seconds for which a call retries an unreachable store, unless it waits for a job or holds one."""
 RETRY_PERIOD = 2.0
 """Seconds for which `with_retries` retries: about the time that a cluster needs for an election."""
 
@@ -45,6 +45,22 @@ def with_retries(state: ClientState, operation: Callable[[], Op[R]]) -> Op[R]:
             if error.full or state.clock.monotonic() + backoff(failures) >= deadline:
                 raise
         yield from perform(Wait(backoff(failures)))
+
+
+def retry_while_valid(
+    state: ClientState, session: Session, operation: Callable[[], Op[R]]
+) -> Op[R]:
+    """Like `with_retries`, for an owner's call: retry for as long as ``session`` is renewed."""
+    last_deadline, failures = state.clock.monotonic() + session.retry_period, 0
+    while True:
+        try:
+            return (yield from operation())
+        except BackendUnavailable as error:
+            failures += 1
+            if error.full or state.clock.monotonic() >= min(last_deadline, session.deadline):
+                raise
+        yield from perform(Wait(backoff(failures)))
+        state.set_deadline(min(last_deadline, session.deadline))
 
 
 def with_session(state: ClientState, operation: Callable[[Session], Op[R]]) -> Op[R]:

@@ -79,6 +79,7 @@ def update_record(
     ended: frozenset[str] = NO_SESSIONS,
     require_lock: bool = False,
     replicated: bool = False,
+    while_valid: bool = False,
 ) -> Op[UpdateResult[R]]:
     """Apply ``edit`` to the record of ``key`` atomically, and wake the affected sessions.
 
@@ -88,11 +89,13 @@ def update_record(
         key: The record to change.
         edit: The change. It runs again after each conflict.
         deadline: Until when to retry while the store is unreachable, on the local clock. There is
-            always at least one retry. See `_wait_for_turn` for an extension of this time.
+            always at least one retry. See `_Retry.wait_for_turn` for an extension of this time.
         ended: Sessions that are known to have ended. The same commit removes their tickets.
         require_lock: The update requests a job, and ``deadline`` is its caller's own time limit.
             Fail if the VM's local lock is not free by then.
         replicated: Every commit waits for the replicas; see replication.py.
+        while_valid: The update is an owner's call. Its retries and requests also end at the
+            session's deadline, which each renewal moves.
 
     Raises:
         SessionEnded: ``session`` has ended.
@@ -104,6 +107,10 @@ def update_record(
         LockTimeout: See ``require_lock``.
     """
     token = LockToken()
+    retry: _Retry[R] = _Retry(state, session, key, token, deadline)
+    if while_valid:
+        retry.last_deadline = deadline
+        retry.follow_renewals()
     try:
         # The local lock only saves conflicts. If it is taken, `acquire` returns an event to await.
         lock_free = state.locks.acquire(key, token, is_request=require_lock)
@@ -115,12 +122,8 @@ def update_record(
                 silence = state.clock.monotonic() - state.locks.progress_at(key)
                 raise LockTimeout(is_busy=silence < GRACE)
         else:
-            deadline = yield from _wait_for_turn(state, session, key, token, lock_free, deadline)
-        return (
-            yield from _update_loop(
-                state, session, key, edit, deadline=deadline, ended=ended, replicated=replicated
-            )
-        )
+            yield from retry.wait_for_turn(lock_free)
+        return (yield from _update_loop(retry, edit, ended=ended, replicated=replicated))
     finally:
         try:
             state.locks.release(key, token)
@@ -129,43 +132,13 @@ def update_record(
             raise
 
 
-def _wait_for_turn(  # noqa: PLR0917
-    state: ClientState, session: Session, key: Key, token: LockToken, turn: Signal, deadline: float
-) -> Op[float]:
-    """Wait for the local lock of ``key``, but not beyond the deadline. Return that deadline.
-
-    The deadline is meant for a store that hangs. So its time starts again whenever the store
-    answers a write of the updates ahead, unless the client is closing. If it passes, the caller
-    goes on without the lock, and learns from its own request what is wrong with the store.
-    """
-    started_at = state.clock.monotonic()
-    timeout, request_deadline = deadline - started_at, started_at + state.time_left()
-    extended = deadline
-    while True:
-        yield from perform(Wait(max(0.0, extended - state.clock.monotonic()), turn))
-        restarted = min(state.locks.progress_at(key) + timeout, session.deadline)
-        if restarted <= extended or state.closing:
-            return extended
-        extended = restarted
-        state.set_deadline(request_deadline + extended - deadline)
-        if state.locks.is_owner(key, token):
-            return extended
-
-
 def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
-    state: ClientState,
-    session: Session,
-    key: Key,
-    edit: Edit[R],
-    *,
-    deadline: float,
-    ended: frozenset[str],
-    replicated: bool,
+    retry: _Retry[R], edit: Edit[R], *, ended: frozenset[str], replicated: bool
 ) -> Op[UpdateResult[R]]:
     """Run the loop of `update_record`: edit, commit, and retry according to the store's reply."""
+    state, session, key = retry.state, retry.session, retry.key
     snapshot = state.cache.best_guess(key)
     from_store = must_read = False  # from_store: the snapshot is not from the cache
-    retry: _Retry[R] = _Retry(state, session, key, deadline)
     builder = CommitBuilder(state, key, session.id, snapshot.record, replicated)
     while True:
         try:
@@ -190,6 +163,8 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
                 raise
         except (BackendUnavailable, ClientClosed) as error:
             builder.note_reply(None)
+            if replicated or builder.unreplicated:  # other updates need not wait for the replicas
+                state.locks.release(key, retry.token)
             yield from retry.back_off(error, builder.conflicts)
             continue
         except RecordError as error:  # raised again unless a smaller commit can succeed
@@ -217,12 +192,15 @@ def _update_loop(  # noqa: C901, PLR0912  one branch for each reply of the store
 
 
 class _Retry(msgspec.Struct, Generic[R], eq=False):
-    """The requests of one `update_record` call that have failed, and whether one may be applied."""
+    """The time limit of one `update_record` call, and its requests that have failed."""
 
     state: ClientState
     session: Session
     key: Key
+    token: LockToken
     deadline: float
+    last_deadline: float | None = None
+    """With ``while_valid``, the time up to which renewals of the session move `deadline`."""
     failures: int = 0
     """How often the store was unreachable."""
     late_error: BackendUnavailable | None = None
@@ -233,6 +211,32 @@ class _Retry(msgspec.Struct, Generic[R], eq=False):
     """The expected version and the edit's result of a commit without a reply, until a read."""
     maybe_applied: tuple[R, ...] = ()
     """See `UpdateResult.maybe_applied`."""
+
+    def follow_renewals(self) -> None:
+        """With ``while_valid``, move the deadline of the retries and requests to the session's."""
+        # The deadline of a lost session stays, so that the store can still report the loss.
+        if self.last_deadline is not None and self.session.alive:
+            self.deadline = min(self.last_deadline, self.session.deadline)
+            self.state.set_deadline(min(self.last_deadline + GRACE, self.session.deadline))
+
+    def wait_for_turn(self, turn: Signal) -> Op[None]:
+        """Wait for the record's local lock, but not beyond the deadline.
+
+        The deadline is meant for a store that hangs. So its time starts again whenever the store
+        answers a write of the updates ahead, unless the client is closing. If it passes, the caller
+        goes on without the lock, and learns from its own request what is wrong with the store.
+        """
+        state, started_at = self.state, self.state.clock.monotonic()
+        timeout, request_timeout = self.deadline - started_at, state.time_left()
+        while True:
+            yield from perform(Wait(max(0.0, self.deadline - state.clock.monotonic()), turn))
+            restarted = min(state.locks.progress_at(self.key) + timeout, self.session.deadline)
+            if restarted <= self.deadline or state.closing:
+                return
+            self.deadline = restarted
+            state.set_deadline(restarted - timeout + request_timeout)
+            if state.locks.is_owner(self.key, self.token):
+                return
 
     def note_no_reply(self, error: BaseException, version: int, result: R) -> bool:
         """Mark a request that ended with ``error`` as in doubt, unless it was certainly refused.
@@ -261,6 +265,7 @@ class _Retry(msgspec.Struct, Generic[R], eq=False):
         """
         if isinstance(error, BackendUnavailable):
             self.failures += 1
+            self.follow_renewals()
             now = self.state.clock.monotonic()
             if self.failures == 1:
                 self.late_error = copy(error) if now >= self.deadline else None

@@ -45,6 +45,8 @@ class Lease(BaseLease):
     `Client.begin` and related methods return leases; do not create one yourself. A lease is
     thread-safe. Keep a reference to it, because a garbage-collected lease ends its job.
 
+    While the lease is valid, its calls retry an unreachable store, for at most 12 TTLs.
+
     A process that is paused for longer than the TTL loses its job and may not notice in time. To be
     safe against that, pass `fence` to a guard with each change to the VM; see `distjob.fencing`.
     """
@@ -96,8 +98,8 @@ class Lease(BaseLease):
             LeaseLost: The job was lost. Another controller may already hold it.
             NotOwner: The job was ended.
             ClientClosed: Called in a forked child or in another event loop.
-            BackendUnavailable: ``ask`` is true and the store is unreachable, so it is unknown
-                whether the job is held.
+            BackendUnavailable: ``ask`` is true and the store has not answered for 12 TTLs, so it
+                is unknown whether the job is held.
         """
         super().check()
         if ask:
@@ -114,7 +116,7 @@ class Lease(BaseLease):
             NotOwner: The job was already ended. Nothing has changed.
             LeaseLost: The job was lost before this call.
             ClientClosed: Closing the client has already ended the job.
-            OutcomeUnknown: The store did not respond for half of the TTL.
+            OutcomeUnknown: The store did not confirm the end while the lease was valid, or is full.
         """
         try:
             self._runner.run(lease_ops.end(self._runner.state, self._held))
@@ -251,7 +253,7 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
         """Replace the mask, which lists the sync jobs that others can begin during this job.
 
         Waiting requests that the new mask allows can start immediately. If this raises, the mask is
-        unchanged, except after OutcomeUnknown. The libvirt equivalent is
+        unchanged, except after OutcomeUnknown or LeaseLost. The libvirt equivalent is
         ``qemuDomainObjSetAsyncJobMask``.
 
         Args:
@@ -260,14 +262,14 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
 
         Raises:
             BadRequest: An argument is not a sync job.
-            LeaseLost: The job was lost.
+            LeaseLost: The job was lost, for example because the store stays unreachable.
             NotOwner: The job was ended.
             ClientClosed: The client is closed.
-            BackendUnavailable: The store is unreachable.
-            OutcomeUnknown: The store did not reply. The mask may have changed.
+            BackendUnavailable: The store is full, or has refused the change for 12 TTLs.
+            OutcomeUnknown: The store has not confirmed the change for 12 TTLs. It may be in effect.
         """
         mask, state = arguments.parse_mask(self.vm, jobs), self._runner.state
-        self._runner.run(async_job_ops.update_job(state, self._held, mask=mask, timeout=GRACE))
+        self._runner.run(async_job_ops.update_job(state, self._held, mask=mask))
 
     def set_phase(self, phase: str) -> None:
         """Record the job's current phase, for `Client.status` and for a later owner.
@@ -282,11 +284,11 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
             DistjobError: Any other error of `allow`, with the same meaning.
         """
         phase, state = check_label("phase", phase), self._runner.state
-        self._runner.run(async_job_ops.update_job(state, self._held, phase=phase, timeout=GRACE))
+        self._runner.run(async_job_ops.update_job(state, self._held, phase=phase))
 
     def _set_call_as_phase(self, call: str) -> None:
         """Make the name of a libvirt call the phase, unless an owner has set a phase."""
-        op = async_job_ops.update_job(self._runner.state, self._held, call=call, timeout=GRACE)
+        op = async_job_ops.update_job(self._runner.state, self._held, call=call)
         self._runner.run(op)
 
     def set_labels(self, labels: Mapping[str, str]) -> None:
@@ -300,7 +302,7 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
             DistjobError: Any other error of `allow`, with the same meaning.
         """
         more, state = arguments.parse_labels(self.vm, labels), self._runner.state
-        self._runner.run(async_job_ops.update_job(state, self._held, more=more, timeout=GRACE))
+        self._runner.run(async_job_ops.update_job(state, self._held, more=more))
 
     def set_progress(self, done: float, total: float | None = None, unit: str = "") -> None:
         """Record the job's progress, for `Client.status`.

@@ -20,6 +20,7 @@ def accepting(peer):
 
 
 @pytest.mark.parametrize("is_applied", [True, False])
+@pytest.mark.usefixtures("short_retries")
 def test_unconfirmed_accept_says_that_the_job_may_run(store, a, is_applied):
     call = accepting(a).after(Commit).lose_reply() if is_applied else accepting(a)
     a.disconnect()
@@ -44,6 +45,7 @@ def test_accept_of_a_closed_client_says_that_the_job_may_run(store, a):
 
 
 @pytest.mark.parametrize(("request_", "fate"), [(BACKUP, "ends"), (DURABLE, "becomes an orphan")])
+@pytest.mark.usefixtures("short_retries")
 def test_failed_detach_does_not_say_that_the_client_ends_the_job(store, a, request_, fate):
     call = a.start(detach_job, a.begin(request_))
     a.disconnect()

@@ -38,6 +38,7 @@ releases = pytest.mark.parametrize(
 
 @releases
 @pytest.mark.parametrize("fault", ["refused", "unanswered", "cancelled"])
+@pytest.mark.usefixtures("short_retries")
 def test_failed_release_is_completed_in_the_background(store, a, release, left, fault):
     call = a.start(release, a.begin(DURABLE))
     a.disconnect()
