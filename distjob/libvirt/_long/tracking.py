@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
+from typing import TypeVar
 
 import libvirt
 
 from distjob._clients.base import is_interruption
+from distjob._clients.internal import run_on_shard_of, run_on_shard_of_async
 from distjob.errors import DistjobError, WrongHost
 from distjob.libvirt._calls.plan import AnyClient, Held, LongHeld, LongLease
 from distjob.libvirt._calls.proxy import DomainSettings, PlannedCall, is_connection
@@ -28,7 +31,12 @@ from distjob.libvirt._long.hosts import (
 from distjob.libvirt._long.job_monitor import JobMonitor, Progress, monitor_of
 from distjob.libvirt._process.native import Direct
 from distjob.libvirt._process.runtime import Runtime, result_of
+from distjob.placement import protocol as placement_ops
+from distjob.protocol.effects import Op
+from distjob.protocol.retry import retry_while_valid
+from distjob.protocol.state import ClientState
 from distjob.protocol.state.held import OnError
+from distjob.protocol.status import status
 from distjob.rules.jobs import AsyncJob
 from distjob.rules.labels import as_label
 from distjob.rules.optional_formats.work_labels import (
@@ -50,7 +58,9 @@ from distjob.rules.optional_formats.work_labels import (
     own_labels,
     with_own_labels,
 )
+from distjob.sync.client import Client
 
+T = TypeVar("T")
 log = logging.getLogger("distjob")
 
 _OF_ONE_CALL = (
@@ -85,10 +95,25 @@ def _name_label(name: str) -> dict[str, str]:
     return {"name": as_label(name)} if name else {}
 
 
+async def read_for_call(jobs: AnyClient, vm: str, read: Callable[[ClientState, str], Op[T]]) -> T:
+    """Read something about ``vm``, and retry for as long as the client's session is renewed.
+
+    The caller usually holds a job, which an error of the store would interrupt.
+    """
+
+    def operation(state: ClientState) -> Op[T]:
+        if state.session is None:
+            return read(state, vm)
+        return retry_while_valid(state, state.session, partial(read, state, vm))
+
+    if isinstance(jobs, Client):
+        return run_on_shard_of(jobs, vm, operation)
+    return await run_on_shard_of_async(jobs, vm, operation)
+
+
 async def placed_hosts(jobs: AnyClient, vm: str) -> tuple[str, ...]:
     """Return the hosts in the VM's placement record."""
-    hosts: tuple[str, ...] = (await result_of(jobs.placement(vm))).hosts
-    return hosts
+    return (await read_for_call(jobs, vm, placement_ops.read)).hosts
 
 
 async def may_move(settings: DomainSettings, vm: str, domain: Direct, held: Held) -> bool:
@@ -104,7 +129,7 @@ async def may_move(settings: DomainSettings, vm: str, domain: Direct, held: Held
         return False  # the call on the domain reports it
     if list(state) != LEFT_BY_MIGRATION or held.long is not None:
         return bool(state[0] != libvirt.VIR_DOMAIN_SHUTOFF)
-    job = (await result_of(settings.jobs.status(vm))).long
+    job = (await read_for_call(settings.jobs, vm, status)).long
     return job is not None and is_migration(job.kind, job.labels)
 
 
