@@ -39,6 +39,10 @@ x-node: &node
     - "no"
     - --repl-diskless-sync-delay
     - "0"
+    - --repl-timeout
+    - "10"
+    - --repl-ping-replica-period
+    - "2"
 
 services:
   node1:

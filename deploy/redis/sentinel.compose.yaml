@@ -23,6 +23,8 @@ x-redis: &redis
       maxmemory-policy noeviction
       protected-mode no
       repl-diskless-sync-delay 0
+      repl-timeout 10
+      repl-ping-replica-period 2
       $$ROLE
       END
       exec redis-server /data/redis.conf

@@ -22,7 +22,8 @@ start() {
     systemd-run redis-server /srv/$1-$2/conf $4
 }
 for address in 127.0.1.1 127.0.1.2 127.0.1.3; do
-    start $address 6380 "${follows:-}" "--appendonly yes --replica-announce-ip $address"
+    start $address 6380 "${follows:-}" "--appendonly yes --replica-announce-ip $address
+        --repl-timeout 10 --repl-ping-replica-period 2"
     follows="replicaof 127.0.1.1 6380"
     start $address 26379 "sentinel monitor distjob 127.0.1.1 6380 2
         sentinel announce-ip $address" --sentinel

@@ -22,7 +22,13 @@ ADMIN, PASSWORD = "admin-secret", "distjob-secret"
 USERS = shipped_acl(admin=ADMIN, distjob=PASSWORD)
 SENTINEL_USERS = shipped_acl("sentinel.users.acl", admin=ADMIN, distjob=PASSWORD)
 OPERATOR = f"user operator on >{ADMIN} ~* &* +@all\n"
-DURABLE = "appendonly yes", "appendfsync always", "repl-diskless-sync-delay 0"
+DURABLE = (
+    "appendonly yes",
+    "appendfsync always",
+    "repl-diskless-sync-delay 0",
+    "repl-timeout 10",
+    "repl-ping-replica-period 2",
+)
 WAIT = 90
 
 pytestmark = [pytest.mark.third_tier, pytest.mark.timeout(300)]

@@ -18,6 +18,7 @@ from support.servers.plan import Plan
 from support.servers.redis_one import (
     FSYNC,
     PERSISTENT,
+    REPLICATION,
     RedisServer,
     has_bus_protection,
     redis_plan,
@@ -191,7 +192,7 @@ def _processes(plan: Plan, folders: pytest.TempPathFactory, stack: ExitStack) ->
         *PERSISTENT,
         *("--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"),
         *("--cluster-node-timeout", f"{NODE_TIMEOUT * 1000:.0f}"),
-        *("--repl-diskless-sync-delay", "0"),
+        *REPLICATION,
     ]
     nodes = []
     for i in range(1, 7):

@@ -18,6 +18,12 @@ from support.servers.node import Node, running, wait_for
 from support.servers.plan import Plan, prepared, process_plan, required, run, skip_missing
 
 PERSISTENT = ("--appendonly", "yes", "--appendfsync", "no", "--save", "")
+REPLICATION = (
+    *("--repl-diskless-sync-delay", "0"),
+    *("--repl-timeout", "10"),
+    *("--repl-ping-replica-period", "2"),
+)
+"""The replication settings of the files in deploy/redis."""
 BUS_PROTECTION = "cluster-bus-port-protected-mode"
 """From Redis 8.12 on, a cluster node without TLS starts only with this option set to "no"."""
 FSYNC = {"DISTJOB_REDIS_FSYNC": "no"}

@@ -17,7 +17,14 @@ from support.servers.containers import composed
 from support.servers.machine import Process, free_port
 from support.servers.node import Group, running, wait_for_server
 from support.servers.plan import Plan
-from support.servers.redis_one import FSYNC, PERSISTENT, RedisServer, redis_plan, redis_process
+from support.servers.redis_one import (
+    FSYNC,
+    PERSISTENT,
+    REPLICATION,
+    RedisServer,
+    redis_plan,
+    redis_process,
+)
 
 DOWN_AFTER = 2.0
 NO_ADDRESS = ("", 0)
@@ -194,5 +201,5 @@ def _processes(
 def _redis(plan: Plan, folder: Path, *lines: str) -> RedisServer:
     """Start a Redis with a config file, which Sentinel rewrites at a fail-over."""
     config = folder / "redis.conf"
-    config.write_text("".join(f"{line}\n" for line in ("repl-diskless-sync-delay 0", *lines)))
-    return redis_process(plan, folder, *PERSISTENT, config=config)
+    config.write_text("".join(f"{line}\n" for line in lines))
+    return redis_process(plan, folder, *PERSISTENT, *REPLICATION, config=config)
