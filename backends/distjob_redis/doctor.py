@@ -10,23 +10,30 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 from typing import Any
 
 from distjob._util.clock import wall
 from distjob.backend.connection import StoreError
 from distjob.backend.findings import Finding, danger, ok, warning
 from distjob.backend.runtime import run_sync
+from distjob.backend.threads import Threads
 from distjob_redis._doctor_logins import check_sentinel_logins, check_server_logins
 from distjob_redis.client.cluster import ClusterRouter
+from distjob_redis.client.factory import ServerFactory
 from distjob_redis.client.sentinel import SentinelRouter
 from distjob_redis.client.server import Router, Server
+from distjob_redis.faults import Address
 from distjob_redis.safety import APPEND_ONLY_ADVICE
+from distjob_redis.settings import RedisSettings
 
 MAX_CLOCK_SKEW = 1.0
 """The tolerated clock difference in seconds: about the duration of the fastest failover.
 
 Fencing tokens can decrease if a new primary's clock is behind by more than the failover takes.
 """
+_MAX_REPL_TIMEOUT = 10
+"""The longest repl-timeout in seconds. With the default TTL, it fits in the default wait."""
 _PROBE_CONNECTIONS = 8
 """The number of connections opened to detect a load balancer.
 
@@ -38,6 +45,7 @@ _SAMPLED_KEYS = 1000
 _CONFIG_PATTERNS = (
     "*append*",
     "min-replicas-to-write",
+    "repl-*",
     "cluster-require-full-coverage",
     "cluster-node-timeout",
 )
@@ -48,6 +56,7 @@ def examine(store: Any) -> Iterator[Finding]:
     router: Router = store.operations.connection.router
     ttl: float = store.operations.connection.ttl
     key: bytes = store.operations.connection.agreement.layout.vm("")
+    settings: RedisSettings = store.operations.connection.agreement.settings
     for server in run_sync(router.servers()):
         name = f"Redis at {server.name}"
         try:
@@ -61,6 +70,10 @@ def examine(store: Any) -> Iterator[Finding]:
         yield from _check_memory(name, info)
         yield from _check_persistence(name, info)
         yield from _check_replicas(name, info, required=router.kind != "single")
+        if settings.failover_pause:  # otherwise no call waits for the replicas
+            yield from _check_repl_timeouts(
+                name, info, settings, fails_over=router.kind != "single"
+            )
         yield from _check_other_keys(name, other_keys)
         yield from check_server_logins(name, server, key)
         yield from _check_clock(name, offset)
@@ -153,10 +166,73 @@ def _check_replicas(name: str, info: Mapping[str, Any], *, required: bool) -> It
         )
 
 
-def _advice_to_set(setting: str) -> str:
-    """Return the advice to change a setting so that it outlasts a restart and a failover."""
+def _check_repl_timeouts(
+    name: str, info: Mapping[str, Any], settings: RedisSettings, *, fails_over: bool
+) -> Iterator[Finding]:
+    """Check the repl-timeout of a primary, and of each replica that can take its place."""
+    if not fails_over and not info.get("connected_slaves"):
+        return
+    yield from _check_repl_timeout(name, info)
+    # Behind one URL, clients never use the replicas' own addresses. A user that may not read the
+    # setting of the primary gets only the note about the primary.
+    if not fails_over or "repl-timeout" not in info:
+        return
+    for host, port in _replica_addresses(info):
+        replica = f"the replica at {host}:{port}"
+        try:
+            replica_info = _read_replica(settings, (host, port))
+        except StoreError as error:
+            yield ok(f"not checked: the repl-timeout of {replica}: {error}")
+        else:
+            yield from _check_repl_timeout(replica, replica_info)
+
+
+def _replica_addresses(info: Mapping[str, Any]) -> Iterator[Address]:
+    """Yield the addresses of a primary's replicas. A backup with redis-cli has port 0."""
+    for index in range(int(info.get("connected_slaves") or 0)):
+        if found := re.match(r"ip=(.*?),port=([1-9]\d*),", info.get(f"slave{index}", "")):
+            yield found[1], int(found[2])
+
+
+def _read_replica(settings: RedisSettings, address: Address) -> Mapping[str, Any]:
+    """Return the INFO fields and replication settings of a replica. Raises `StoreError`."""
+    with closing(Threads()) as runtime:
+        replica = ServerFactory(settings, runtime).data(address)
+        try:
+            return run_sync(replica.info("repl-*"))
+        finally:
+            run_sync(replica.close())
+
+
+def _check_repl_timeout(name: str, info: Mapping[str, Any]) -> Iterator[Finding]:
+    if "repl-timeout" not in info:
+        yield ok(
+            f"not checked: {name} does not let this user read repl-timeout",
+            "as the server's administrator, check that CONFIG GET repl-* shows repl-timeout "
+            f"{_MAX_REPL_TIMEOUT} and repl-ping-replica-period 2 on each primary and replica",
+        )
+        return
+    timeout, period = int(info["repl-timeout"]), int(info.get("repl-ping-replica-period", 0))
+    advice = _advice_to_set("repl-ping-replica-period 2", f"repl-timeout {_MAX_REPL_TIMEOUT}")
+    if timeout > _MAX_REPL_TIMEOUT:
+        yield warning(
+            f"{name} has repl-timeout {timeout}: one silent replica stops async jobs and holds "
+            "for that many seconds, and then for one TTL",
+            advice,
+        )
+    elif period >= timeout:
+        yield warning(
+            f"{name} has repl-ping-replica-period {period} and repl-timeout {timeout}: the "
+            "replicas of an idle primary disconnect",
+            advice,
+        )
+
+
+def _advice_to_set(*settings: str) -> str:
+    """Return the advice to change settings so that they outlast a restart and a failover."""
+    commands = " and ".join(f"`CONFIG SET {setting}`" for setting in settings)
     return (
-        f"on each primary and replica, run `CONFIG SET {setting}`, and save it with "
+        f"on each primary and replica, run {commands}, and save it with "
         "`CONFIG REWRITE` or in the server's command line"
     )
 

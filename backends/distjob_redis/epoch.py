@@ -29,7 +29,9 @@ WAIT_MS = 20
 """The timeout of one WAIT. It is short because other commands may share the connection."""
 POLL_INTERVAL = 0.05
 """Seconds between two checks of the replicas."""
-_REPLICA = re.compile(rb"^slave\d+:(ip=.*?,port=[1-9]\d*),state=online,offset=(\d+)", re.MULTILINE)
+_REPLICA = re.compile(
+    rb"^slave\d+:ip=(.*?),port=([1-9]\d*),state=online,offset=(\d+)", re.MULTILINE
+)
 
 
 class Epoch:
@@ -48,6 +50,8 @@ class Epoch:
         self._wait_lock = runtime.lock()
         self._reported: dict[bytes, dict[bytes, int]] = {}
         """The offsets of the replicas after the last WAIT, under the server's replication id."""
+        self._last_complete: list[bytes] = []
+        """The replicas' addresses when none was last missing, to name a lost one in an error."""
 
     def register_command(self, ttl: float, *, replicated: bool = False) -> Command:
         """Return the command that registers ``ttl`` seconds; see `handle_register_reply`."""
@@ -128,15 +132,19 @@ class Epoch:
         required = list(offsets)
         if len(required) < replicas:
             missing = f"{replicas - len(required)} of {replicas} replicas"
+            if lost := [replica for replica in self._last_complete if replica not in offsets]:
+                missing += f" ({_join(lost)})"
             raise StoreError(
                 f"{server.name} has recently lost {missing}; one may have been promoted"
             )
+        self._last_complete = required
         first = True
-        while behind := sum(offsets.get(replica, -1) < target for replica in required):
+        while behind := [replica for replica in required if offsets.get(replica, -1) < target]:
             if not first:
                 if self._runtime.monotonic() >= deadline:
                     raise StoreError(
-                        f"{behind} of {len(required)} replicas of {server.name} lag behind"
+                        f"{len(behind)} of {len(required)} replicas of {server.name} lag behind "
+                        f"({_join(behind)})"
                     )
                 await self._runtime.sleep(POLL_INTERVAL)
             first = False
@@ -173,5 +181,9 @@ class Epoch:
             raise info
         if b"master_replid:" + replication_id not in info or b"role:master" not in info:
             raise StoreError(f"Redis at {self._router.name} has restarted or failed over")
-        replicas = {replica: int(offset) for replica, offset in _REPLICA.findall(info)}
+        replicas = {b"%s:%s" % (ip, port): int(at) for ip, port, at in _REPLICA.findall(info)}
         return parse_info(info)["master_repl_offset"], replicas
+
+
+def _join(addresses: list[bytes]) -> str:
+    return b", ".join(addresses).decode(errors="replace")

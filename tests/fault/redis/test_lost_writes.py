@@ -446,7 +446,7 @@ def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replic
     confirmed = keep(orphaning("confirmed"))
     plain = keep(jobs.begin_async("plain", AsyncJob.BACKUP, on_owner_loss="release"))
     replica.link.stall()
-    with pytest.raises(OutcomeUnknown, match="not confirmed"):
+    with pytest.raises(OutcomeUnknown, match=rf"not confirmed.* \(127.0.0.1:{replica.node.port}\)"):
         orphaning("unconfirmed", wait=0.1)
     wait_for(lambda: jobs.status("unconfirmed").idle, "the withdrawal")
     with pytest.raises(OutcomeUnknown, match="not confirmed"):
@@ -478,11 +478,14 @@ def test_the_remaining_replica_does_not_confirm_for_a_promoted_one(client, start
     """After a planned fail-over, the old primary accepts writes until the sentinels notice."""
     start("second replica").ask("REPLICAOF", "127.0.0.1", str(server.port))
     wait_for(lambda: server.ask("INFO", "replication").count("state=online") == 2, "two replicas")
-    try_until(lambda: client(server.url))
+    earlier = try_until(lambda: client(server.url))
+    earlier.begin_async("confirmed", "backup").end()
     replica.promote()
     wait_for(lambda: "slaves:1" in server.ask("INFO", "replication"), "a replica that has left")
     with pytest.raises(OutcomeUnknown, match="lost 1 of 2 replicas"):
         client(server.url).begin_async("vm", "backup", on_owner_loss="orphan", wait=0.1)
+    with pytest.raises(OutcomeUnknown, match=rf"2 replicas \(127.0.0.1:{replica.node.port}\)"):
+        earlier.begin_async("other", "backup", wait=0.1)
 
 
 def test_a_lost_replica_is_no_longer_required_after_one_ttl(client, server, replica):

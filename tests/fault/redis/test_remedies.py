@@ -261,13 +261,14 @@ def test_min_replicas_is_reported_only_if_it_blocks_a_promoted_server(start, doc
 
 
 class Group:
-    """A primary, a replica and three sentinels, with the logins that the manual gives them."""
+    """A primary, its replicas and three sentinels, with the logins that the manual gives them."""
 
-    def __init__(self, start):
+    def __init__(self, start, replicas=1):
         self.primary = primary = start(*DURABLE, f"masterauth {ADMIN}")
         address = f"{primary.host} {primary.port}"
-        self.servers = [primary, start(*DURABLE, f"masterauth {ADMIN}", f"replicaof {address}")]
-        await_replicas(primary, 1)
+        replica = *DURABLE, f"masterauth {ADMIN}", f"replicaof {address}"
+        self.servers = [primary, *(start(*replica) for _ in range(replicas))]
+        await_replicas(primary, replicas)
         lines = (
             f"sentinel monitor distjob {address} 2",
             "sentinel down-after-milliseconds distjob 2000",
@@ -343,3 +344,34 @@ def test_documented_password_change_keeps_a_held_job(start, tmp_path):
     restart(server)
     assert server.ask(f"AUTH distjob {PASSWORD}").startswith("-WRONGPASS")
     assert server.ask("AUTH distjob new").startswith("+OK")
+
+
+def test_replication_timeouts_are_reported_on_each_server(start, doctor):
+    group = Group(start)
+    as_operator = group.section | {"user": "operator", "password": ADMIN}
+    assert doctor(as_operator) == []
+    for server in group.servers:
+        for name, value in ("repl-timeout", 60), ("repl-ping-replica-period", 10):
+            run(server, "CONFIG", "SET", name, value)
+            [finding] = doctor(as_operator)
+            assert f"{server.address} has {name} {value}" in finding["what"]
+            follow(finding, *group.servers)
+            assert doctor(as_operator) == []
+    assert doctor(group.section) == []
+    assert "read repl-timeout" in doctor(group.section, notes=True)
+
+
+def test_async_job_that_was_confirmed_without_a_silent_replica_survives_a_failover(start):
+    group = Group(start, replicas=2)
+    primary, silent, healthy = group.servers
+    until(lambda: all("'slaves': 2" in str(run(s, "INFO")) for s in group.sentinels), WAIT)
+    settings = {"redis": group.section, "disposable": True}
+    with distjob.connect(settings) as jobs:
+        silent.pause()
+        jobs.begin_async("vm", "snapshot", wait=WAIT).detach()
+    primary.kill()
+    silent.kill()  # as after a power failure; a resumed process would read the buffered writes
+    silent.start()
+    until(lambda: run(healthy, "INFO")["role"] == "master", WAIT)
+    with distjob.connect(settings) as jobs:
+        assert not jobs.status("vm").idle
