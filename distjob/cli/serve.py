@@ -99,7 +99,7 @@ def serve(
 
     While the store is unreachable, the server reports the error and retries. The exit code is 0
     after SIGTERM or Ctrl-C, 71 if the address cannot be bound, and 78 if the settings or the tokens
-    are invalid.
+    are invalid, or the store needs a repair such as "distjob init".
     """
     try:
         from distjob.serve import server

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from support.production import GUIDE, ROOT, blocks_of
 from support.runbooks import releases_of
 from support.stock.container import Container
-from support.stock.host import SETUP, SYNC, until
+from support.stock.host import CONFIG, SETUP, SYNC, until
 
 STORE = r"""
 /srv/deploy/prepare.sh redis 127.0.1.1 127.0.1.2 127.0.1.3
@@ -76,3 +76,27 @@ def test_controller_serve_and_hook_share_the_settings(boot: Callable[..., Contai
     assert "web-1" in host.run("distjob placement ls")
     for release in releases_of("host-a"):
         assert "released the claim" in host.run(f"{SYNC}; {release}")
+
+
+def test_services_that_start_before_init_work_after_it(boot: Callable[..., Container]) -> None:
+    host = boot()
+    host.run("mount --make-shared /run")
+    host.copy(ROOT / "deploy", "/srv/deploy")
+    host.write("/usr/bin/controller", CONTROLLER)
+    host.define("web-1")
+    host.run(f"{SETUP} --lock-driver; systemctl restart libvirtd")
+    host.run("redis-cli del 'distjob:{default}:identity'; systemctl restart distjob-libvirt-agent")
+    _, serve = blocks_of("howto/serve.md", "Run it as a service")
+    [controller] = blocks_of("howto/deploy-controller.md", "systemd")
+    host.run(f"chmod 755 /usr/bin/controller; chmod a+r {CONFIG}; cd /srv; {serve}")
+    host.works(f"cd /srv; {controller}")  # its last command fails between two starts
+    for unit in "distjob-serve", "controller":
+        # By default, systemd allows five starts in a row.
+        until(lambda unit=unit: int(host.run(f"systemctl show -P NRestarts {unit}")) > 5)
+        assert "has no identity" in host.run(f"journalctl -u {unit}")
+    assert not host.works("virsh start web-1")
+    assert not host.works(SYNC)
+
+    host.run(f"distjob init --config {CONFIG}")
+    until(lambda: host.works(f"{fetch('/v1/vms')} | grep vm-42"))
+    host.run(f"virsh start web-1; {SYNC}; systemctl is-active distjob-libvirt-sync.timer")
