@@ -10,6 +10,7 @@ import re
 from enum import IntEnum
 from typing import Literal, NamedTuple, TypeAlias
 
+from distjob._util import failover
 from distjob.backend.connection import StoreError
 
 
@@ -138,6 +139,8 @@ class Failure(NamedTuple):
     """The advice for the user, if the cause is known and is not a rejection by etcd."""
     permanent: bool = False
     """Whether connecting fails until the operator changes something."""
+    was_accepted: bool = False
+    """Whether a server accepted the connection for which an unsent request has waited in vain."""
 
     @classmethod
     def from_status(cls, code: Code, text: str) -> Failure:
@@ -191,6 +194,13 @@ class Failure(NamedTuple):
     def disconnected(self) -> bool:
         """Whether the connection was lost while the request was in flight."""
         return self.code is Code.UNAVAILABLE and not self.rejected and not self.unsent
+
+    @property
+    def lost_reply(self) -> bool:
+        """Whether a connection was made, but was closed or stayed silent."""
+        if self.unsent:
+            return self.was_accepted or self.advice == CUT_ADVICE
+        return self.disconnected or self.code is Code.DEADLINE_EXCEEDED
 
     @property
     def try_next_member(self) -> bool:
@@ -295,6 +305,8 @@ class EtcdError(StoreError):
         self.refused = failure.code is Code.DATA_LOSS or (
             failure.rejected and failure.text != _NO_LEADER
         )
+        if failure.lost_reply:
+            failover.mark(self, "lost reply")
 
 
 CANCELLED = Failure(Code.CANCELLED, "the client cancelled the call or closed its channel")

@@ -11,6 +11,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Collection, Sequence
 
+from distjob._util import failover
 from distjob._util.locks import signal_safe
 from distjob.backend.connection import StoreError, Subscription
 from distjob.store import Event
@@ -107,7 +108,10 @@ class EtcdSubscription(Subscription):
             if (remaining := deadline - self._runtime.monotonic()) <= 0:
                 if self._cluster.is_full_timeout(deadline - started_at):
                     self._cluster.fail_over(member)
-                raise StoreError(f"etcd at {member.name}: timed out waiting for the watch to start")
+                msg = f"etcd at {member.name}: timed out waiting for the watch to start"
+                silence = StoreError(msg)
+                failover.mark(silence, "lost reply")
+                raise silence
             # This may consume a signal meant for other callers. That is safe, because they check
             # for events before they wait.
             await self._runtime.wakeup.wait(remaining)

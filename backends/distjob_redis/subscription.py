@@ -12,6 +12,7 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from distjob._util import failover
 from distjob._util.deadline import left
 from distjob.backend.connection import StoreError, Subscription
 from distjob.backend.runtime import Runtime
@@ -91,7 +92,9 @@ class Channel(Subscription):
             ):
                 if (remaining := deadline - self._runtime.monotonic()) <= 0:
                     msg = f"Redis at {self._server.name} did not confirm a subscription in time"
-                    raise StoreError(msg)
+                    silence = StoreError(msg)
+                    failover.mark(silence, "lost reply")
+                    raise silence
                 # This may consume a signal meant for another subscription. That is safe, because
                 # subscriptions are polled before each wait.
                 file = self.when_readable()

@@ -27,6 +27,7 @@ from kazoo.exceptions import (
 )
 from kazoo.handlers.threading import KazooTimeoutError
 
+from distjob._util import failover
 from distjob.backend._net.tls import Cause
 from distjob.backend.connection import StoreError
 
@@ -110,4 +111,6 @@ def to_fault(
     applied: Literal["no", "unknown"] = "unknown" if change and not unchanged else "no"
     fault = StoreError(message, advice, applied=applied, permanent=isinstance(error, _DENIED))
     fault.refused = isinstance(error, _REFUSED)
+    if not fault.refused:
+        failover.mark(fault, "lost reply")
     return fault

@@ -1114,7 +1114,8 @@ def connect(
 
     If the store has several shards, this connects to the first reachable one, and the client
     connects to each of the others on first use. While a cluster elects a leader or promotes a
-    replica, this waits for one ``session.ttl``, but at least 5 s and at most 20 s.
+    replica, this waits for one ``session.ttl``, but at least 5 s and at most 20 s. Within that
+    time, it also makes a second attempt after a lost reply.
 
     Args:
         source: The path of a YAML settings file, a dict of the same shape, a store URL such as
@@ -1167,7 +1168,7 @@ def connect(
 
 
 def _open_client(openers: Sequence[Callable[[], Store]], options: Mapping[str, Any]) -> Client:
-    """Open a client, and try again while the store fails over."""
+    """Open a client, and try again after a lost reply or while the store fails over."""
     retries = failover.Retries(options["ttl"])
     while True:
         try:

@@ -210,7 +210,8 @@ class Http2Channel:
             step = "waiting behind other requests" if connection.established else self._dialer.step
             text = f"timed out after {timeout:.1f} s while {step}"
             advice = SILENT_ADVICE if connection.established else self._dialer.advice(SILENT_ADVICE)
-            return Failure(Code.DEADLINE_EXCEEDED, text, before_send=True, advice=advice)
+            failure = Failure(Code.DEADLINE_EXCEEDED, text, before_send=True, advice=advice)
+            return failure._replace(was_accepted=self._dialer.was_accepted)
         return no_reply(timeout)
 
     def _seems_dead(self, connection: Connection, waited: float) -> bool:

@@ -39,6 +39,7 @@ T = TypeVar("T")
 Wait: TypeAlias = Callable[[socket.socket, int, float], object]
 """Waits at most some seconds for `select.poll` events of a socket. It may return early."""
 
+_GREETING = "waiting for the server's first reply"
 _RESOLVING = "resolving the name"
 READ_SIZE = 1 << 16
 """More than a TLS record, so that no decrypted data remains where `select.poll` cannot see it."""
@@ -83,6 +84,11 @@ class Dialer:
         """The value of HTTP/2's ``:authority`` header."""
         name = self._server_name
         return f"[{name}]:{self._port}" if ":" in name else f"{name}:{self._port}"
+
+    @property
+    def was_accepted(self) -> bool:
+        """Whether the latest attempt has made its TCP connection, and any TLS handshake."""
+        return self.step == _GREETING
 
     def advice(self, otherwise: str) -> str:
         """Return the advice for a failed attempt. It names DNS if that may be the cause."""
@@ -153,7 +159,7 @@ class Dialer:
                 if context is not None:
                     self.step = "in the TLS handshake"
                     attempt.start_tls(context, self._server_name)
-                self.step = "waiting for the server's first reply"
+                self.step = _GREETING
                 reply = attempt.greet()
             except TimeoutError:
                 raise

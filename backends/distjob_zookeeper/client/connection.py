@@ -111,7 +111,8 @@ class Connection(Requester):
         if await self._try_each_address():
             return
         cause, message = None, self.client.logger.last_message
-        if message and "time-out" not in message:  # a probe of a silent server would hang as well
+        is_silent = not message or "time-out" in message
+        if not is_silent:  # a probe of a silent server would hang as well
             cause = await self.runtime.run_blocking(partial(diagnose, self.client, self.timeout))
         if not (cause and cause.permanent):
             await self._wait_for(self._has_login_result, deadline - self.runtime.monotonic())
@@ -120,6 +121,8 @@ class Connection(Requester):
             fault = cause.fault(self.where) if cause else self.connect_fault(waited)
             if not fault.permanent and await self._may_be_electing(cause):
                 failover.mark(fault)
+            elif is_silent and self.sockets.transport is not None:  # the TCP connection was made
+                failover.mark(fault, "lost reply")
             raise fault
 
     async def request_from(self, server: Server, request: Request) -> Any:
