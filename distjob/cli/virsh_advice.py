@@ -25,7 +25,7 @@ def advise_domjobabort(vm: str, labels: Mapping[str, str], command: Sequence[str
     if program != "virsh" and SOURCE not in own:
         return  # nothing shows that the VM is a guest of libvirt
     if program == "virsh" and (uri := _connection_uri(command)):
-        place, virsh = "", f"LIBVIRT_DEFAULT_URI={shlex.quote(uri)} virsh"
+        place, virsh = "", f"virsh --connect {shlex.quote(uri)}"
     else:
         place, virsh = f" on {own.get(SOURCE, 'the source host')}", "virsh"
     print_message(

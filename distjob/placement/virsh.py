@@ -20,8 +20,11 @@ TIMEOUT = 10.0
 """Seconds after which a daemon counts as hanging."""
 DEFINITIONS = Path("/etc/libvirt/qemu")
 """The folder in which the system's daemon keeps a file for each persistent guest."""
+SOCKETS = Path("/run/libvirt")
+"""The folder of the sockets of the system's daemons, both of libvirtd and of the modular ones."""
 
 _URI = "LIBVIRT_DEFAULT_URI"
+_SYSTEM_URI = re.compile(r"qemu:///system(?:\?socket=(?P<socket>[^&%]+))?")
 _NO_GUEST, _NO_DAEMON = "failed to get domain", "failed to connect"
 """The words of virsh's errors, in the C locale."""
 _WITHOUT_VIRSH = f"""
@@ -41,27 +44,56 @@ print(f"Name: {{guest.name()}}\\nUUID: {{guest.UUIDString()}}")
 _DOMINFO = re.compile(r"^Name: +(.*)\nUUID: +(\S+)$", re.MULTILINE)
 
 
+def chosen_uri() -> str | None:
+    """Return the URI that virsh takes from the environment, or None if no variable has one."""
+    return os.environ.get("VIRSH_DEFAULT_CONNECT_URI") or os.environ.get(_URI) or None
+
+
+def has_client() -> bool:
+    """Return whether virsh or libvirt-python is installed."""
+    return _command("") is not None
+
+
 def uuid_of(name: str) -> str | None:
     """Return the UUID of the guest ``name``, or None if libvirt has none or does not run here.
 
     Raises:
-        BackendUnavailable: The daemon hangs or fails. Or it is down, although LIBVIRT_DEFAULT_URI
-            is set, or this host has a definition of the guest.
+        BackendUnavailable: The daemon hangs or fails. Or it is down, although a variable has chosen
+            it, or this host has a definition of the guest.
     """
     if "\0" in name:
         return None
-    virsh_uri, uri = os.environ.get("VIRSH_DEFAULT_CONNECT_URI"), os.environ.get(_URI)
-    if uri:
-        return _ask(name, {_URI: virsh_uri or uri}, is_required=True)
     is_defined = os.access(f"{DEFINITIONS}/{name}.xml", os.F_OK)
-    if virsh_uri:
-        return _ask(name, {_URI: virsh_uri}, is_required=is_defined)
+    if uri := chosen_uri():
+        return _ask(name, {_URI: uri}, is_required=is_defined or _may_have_daemon(uri))
     # By default, any user but root asks a session daemon, which libvirt would start if necessary.
     is_root = os.geteuid() == 0
     uuid = _ask(name, {"LIBVIRT_AUTOSTART": "0"}, is_required=is_defined and is_root)
     if uuid is None and not is_root and DEFINITIONS.parent.exists():
         return _ask(name, {_URI: "qemu:///system"}, is_required=is_defined)
     return uuid
+
+
+def _may_have_daemon(uri: str) -> bool:
+    """Return False if ``uri`` names the system's daemon, and this machine has none.
+
+    Ubuntu's client package exports that URI for every user, also on a machine without a daemon.
+    """
+    if not (system := _SYSTEM_URI.fullmatch(uri)):
+        return True
+    # A stopped daemon may have removed its socket, but it leaves the folder.
+    if system["socket"]:
+        return _may_exist(Path(system["socket"]).parent)
+    # A reboot empties /run, and the daemon may have failed to start since.
+    return _may_exist(SOCKETS) or _may_exist(DEFINITIONS)
+
+
+def _may_exist(path: Path) -> bool:
+    try:
+        path.stat()
+    except OSError as error:  # on some systems, only root may enter /etc/libvirt
+        return not isinstance(error, FileNotFoundError)
+    return True
 
 
 def _ask(name: str, variables: dict[str, str], *, is_required: bool) -> str | None:

@@ -19,6 +19,7 @@ import msgspec
 from distjob.bench.comparison import Comparison, MeasurementFailed
 from distjob.bench.context import BenchContext
 from distjob.bench.fleet import GUESTS_PER_HOST, Fleet, guest
+from distjob.placement import virsh
 from distjob.placement.host import Host
 from distjob.sync.client import connect
 
@@ -98,7 +99,8 @@ def _run(name: str, folder: str) -> dict[str, float]:
         "DISTJOB_HOOK_REQUIRE_JOB": "no",
         "DISTJOB_HOOK_STATE": f"{folder}/state",
         "DISTJOB_HOOK_DEFINITIONS": folder,
-        "VIRSH_DEFAULT_CONNECT_URI": "test:///default",  # not this machine's daemon
+        # The lookup must not ask this machine's daemon. Without a client, any URI is an error.
+        "VIRSH_DEFAULT_CONNECT_URI": "test:///default" if virsh.has_client() else "",
         "watchdog": "yes",  # as the hook's launcher sets it
     }
     success, xml = (_HOOK_ALLOWS, _DOMAIN.format(_NEW_GUEST)) if name == "hook" else (0, "")

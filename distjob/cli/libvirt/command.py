@@ -48,6 +48,7 @@ from distjob.hypervisor.hook import main as run_hook
 from distjob.hypervisor.identity import identify, is_machine_of
 from distjob.hypervisor.processes import living_at
 from distjob.hypervisor.settings import SETTINGS_FILE, HostSettings, read_variables
+from distjob.placement import virsh
 from distjob.placement.conflicts import WHEN_TO_DESTROY, conflict_of, explain_stranded
 from distjob.placement.host import Host
 from distjob.placement.machines import Identity
@@ -141,8 +142,8 @@ def sync(
     reports a maintenance block, or a block with a phase, because that may be half done.
 
     The host's name and the store are those of the hook's settings, unless options give them. sync
-    ignores LIBVIRT_DEFAULT_URI, because that may name another host's daemon. A remote daemon needs
-    --host besides --connect.
+    ignores LIBVIRT_DEFAULT_URI and VIRSH_DEFAULT_CONNECT_URI, because they may name another host's
+    daemon. A remote daemon needs --host besides --connect.
 
     With LIBVIRT_AUTOSTART=0, sync starts a stopped libvirt daemon only to repeat a pending start.
     It exits with 75 if guests are running while the daemon is stopped.
@@ -334,11 +335,11 @@ def _exit_if_unreadable() -> Iterator[None]:
 
 
 def idle_host_of(vm: str) -> tuple[str, str] | None:
-    """Return the name and id of the daemon in ``LIBVIRT_DEFAULT_URI``, if the guest runs there.
+    """Return the name and id of the daemon of `virsh.chosen_uri`, if the guest runs there.
 
     The result is None, too, if libvirt runs a job on the guest or cannot be asked.
     """
-    if not (uri := os.environ.get("LIBVIRT_DEFAULT_URI")):
+    if not (uri := virsh.chosen_uri()):
         return None
     try:
         from distjob.libvirt._long import evidence, hosts

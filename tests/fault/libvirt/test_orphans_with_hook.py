@@ -132,7 +132,7 @@ def test_printed_command_stops_the_migration_of_an_aborted_run(
         host, [printed] = b, re.findall(r"To stop it, run: (.*)", of_run)
     else:
         host, [printed] = a, re.findall(r"To stop it, run on host-a: (.*)", of_abort)
-    environment = {"PATH": os.environ["PATH"], "LIBVIRT_DEFAULT_URI": host.uri}
+    environment = {"PATH": os.environ["PATH"], "VIRSH_DEFAULT_CONNECT_URI": host.uri}
     subprocess.run(["sh", "-c", printed], env=environment, check=True, timeout=TIMEOUT)
     until(lambda: not guest.jobInfo()[0], TIMEOUT)
     assert guest.isActive()

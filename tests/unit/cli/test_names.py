@@ -8,12 +8,14 @@ import socket
 import sys
 import tempfile
 import uuid
+from functools import partial
 from pathlib import Path
 
 import click
 import pytest
 
 from distjob import AsyncJob, BackendUnavailable, Client, JobTimeout
+from distjob.cli.libvirt.command import idle_host_of
 from distjob.cli.names import resolve, resolve_for_begin
 from distjob.placement import twins, virsh
 from distjob.placement.host import Host
@@ -472,12 +474,79 @@ def test_libvirt_python_answers_without_virsh(tmp_path, monkeypatch) -> None:
         virsh.uuid_of("test")
 
 
-def test_a_chosen_daemon_needs_a_client(tmp_path, monkeypatch) -> None:
+VARIABLES = ["VIRSH_DEFAULT_CONNECT_URI", "LIBVIRT_DEFAULT_URI"]
+"""In the order of their precedence in virsh."""
+
+
+@pytest.fixture(params=VARIABLES)
+def choose_uri(request, monkeypatch):
+    """Provide a function that puts a URI into one of virsh's variables, and empties the other."""
+    for variable in VARIABLES:
+        monkeypatch.setenv(variable, "")
+    return partial(monkeypatch.setenv, request.param)
+
+
+@pytest.fixture
+def without_client(tmp_path, monkeypatch) -> None:
+    """Hide the clients, so that no daemon is asked, and move the daemon's folders to tmp_path."""
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setenv("LIBVIRT_DEFAULT_URI", "test:///default")
     monkeypatch.setattr(virsh, "find_spec", lambda _: None)
+    monkeypatch.setattr(virsh, "SOCKETS", tmp_path / "run")
+    monkeypatch.setattr(virsh, "DEFINITIONS", tmp_path / "etc" / "qemu")
+
+
+@pytest.mark.parametrize(
+    ("uri", "folder"),
+    [
+        ("test:///default", ""),
+        ("qemu:///session", ""),
+        ("qemu+ssh://host-a/system", ""),
+        ("qemu:///system", "run"),
+        ("qemu:///system", "etc/qemu"),
+        ("qemu:///system?socket=/nonexistent/sock", "etc/qemu/test.xml"),
+    ],
+)
+def test_a_chosen_daemon_that_may_exist_must_answer(
+    choose_uri, without_client, tmp_path, uri, folder
+) -> None:
+    choose_uri(uri)
+    (tmp_path / folder).mkdir(parents=True, exist_ok=True)
     with pytest.raises(BackendUnavailable, match="neither virsh nor libvirt-python"):
         virsh.uuid_of("test")
+
+
+def test_the_systems_uri_is_ignored_only_if_its_folders_are_known_to_be_missing(
+    choose_uri, without_client, tmp_path
+) -> None:
+    choose_uri("qemu:///system")
+    assert virsh.uuid_of("test") is None
+    (tmp_path / "etc").symlink_to("etc")  # unlike a permission, this loop also stops root
+    with pytest.raises(BackendUnavailable):
+        virsh.uuid_of("test")
+
+
+@pytest.mark.second_tier
+@pytest.mark.parametrize("daemon", ["never ran", "removed its socket", "left its socket"])
+def test_a_hold_is_refused_only_if_the_chosen_daemon_has_stopped(client, choose_uri, daemon):
+    require_libvirt()
+    with tempfile.TemporaryDirectory() as parent, socket.socket(socket.AF_UNIX) as stale:
+        path = Path(parent, "libvirt", "sock")  # tmp_path can be too long for a socket
+        choose_uri(f"qemu:///system?socket={path}")
+        if daemon != "never ran":
+            path.parent.mkdir()
+        if daemon == "left its socket":
+            stale.bind(str(path))
+        code = invoke("hold", "vm-42", "--reason", "x").exit_code
+    assert (code, busy(client)) == ((0, ["vm-42"]) if daemon == "never ran" else (75, []))
+
+
+@pytest.mark.second_tier
+def test_the_variable_of_virsh_takes_precedence_for_a_name_and_a_source(tmp_path, monkeypatch):
+    require_libvirt()
+    monkeypatch.setenv("VIRSH_DEFAULT_CONNECT_URI", "test:///default")
+    monkeypatch.setenv("LIBVIRT_DEFAULT_URI", f"test://{tmp_path}/missing.xml")
+    assert virsh.uuid_of("test") == TEST_DOMAIN
+    assert idle_host_of(TEST_DOMAIN) is not None
 
 
 def test_doctor_reports_a_stored_job_that_only_has_a_misspelled_uuid(client) -> None:

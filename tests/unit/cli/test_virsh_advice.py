@@ -10,14 +10,10 @@ from distjob.rules.optional_formats.work_labels import with_own_labels
     ("command", "source", "advice"),
     [
         ("virsh migrate --copy-storage-all", {}, "run on the source host: virsh"),
-        (
-            "virsh -c a:///?b&c migrate",
-            {"source": "a"},
-            "run: LIBVIRT_DEFAULT_URI='a:///?b&c' virsh",
-        ),
-        ("virsh -q -ca:/// migrate", {}, "run: LIBVIRT_DEFAULT_URI=a:/// virsh"),
-        ("virsh --connect a:/// migrate", {}, "run: LIBVIRT_DEFAULT_URI=a:/// virsh"),
-        ("virsh --connect=a:/// migrate", {}, "run: LIBVIRT_DEFAULT_URI=a:/// virsh"),
+        ("virsh -c a:///?b&c migrate", {"source": "a"}, "run: virsh --connect 'a:///?b&c'"),
+        ("virsh -q -ca:/// migrate", {}, "run: virsh --connect a:///"),
+        ("virsh --connect a:/// migrate", {}, "run: virsh --connect a:///"),
+        ("virsh --connect=a:/// migrate", {}, "run: virsh --connect a:///"),
         ("sh -c ./migrate.sh", {"source": "a"}, "run on a: virsh"),
     ],
 )
