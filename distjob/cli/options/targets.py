@@ -26,8 +26,8 @@ literal_option = click.option(
     expose_value=False,
     callback=_remember_literal,
     help=(
-        "Do not resolve a guest's libvirt name to its UUID. For a name that is not a UUID, that"
-        " lookup can read every busy VM."
+        "Do not resolve a guest's libvirt name to its UUID. For a name that neither libvirt nor a"
+        " placement knows, that lookup can read every busy VM."
     ),
 )
 
