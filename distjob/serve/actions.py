@@ -21,7 +21,7 @@ from distjob.errors import DistjobError, WrongJob
 from distjob.rules.messages import status_title
 from distjob.rules.status import JobStatus
 from distjob.serve.auth import TokenFile
-from distjob.serve.guests import busy_vm_named
+from distjob.serve.guests import resolve
 from distjob.serve.poller import Poller
 from distjob.worker.retry import retry
 
@@ -138,13 +138,9 @@ class ActionHandlers:
         """Authenticate the request, parse its body, run ``action``, and log the result."""
         user = self._authenticate(request)
         body = await _parse_body(request, body_type)
-        # Waiting for a snapshot ensures that the poller has tried to connect.
-        snapshot = await self._poller.fresh_snapshot()
-        client = self._poller.client
-        if client is None:
-            raise HTTPException(503, snapshot.error)
+        client = await self._poller.current_client()
         if body.vm:  # a job's label must not select the VM, because any program can set it
-            body.vm = busy_vm_named(body.vm, snapshot.placed_names)
+            body.vm = await resolve(client, body.vm)
         kind, name = _target(body)
         description = f"{body_type.__name__.lower()} on {kind} {name!r} by {user}"
         try:
@@ -152,8 +148,6 @@ class ActionHandlers:
         except DistjobError as error:
             log.warning("%s failed: %s", description, error)
             raise
-        finally:
-            self._poller.request_poll()
         affected = ", ".join(map(_describe, jobs))
         log.warning("%s: %s", description, affected or "none")
         now = clock.wall()

@@ -1,6 +1,6 @@
 """The ASGI application: routes, static files, read-only endpoints, and error status codes.
 
-The endpoints use the poller's snapshot. It has no past jobs, so a history is read from the store.
+The lists come from the poller's snapshot. A request about one VM reads only that VM from the store.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import hashlib
 import re
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from datetime import tzinfo
-from functools import partial
 from importlib.resources import files
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -23,9 +22,9 @@ from starlette.requests import ClientDisconnect
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from distjob._clients.internal import run_on_shard_of_async
 from distjob._util import clock
 from distjob._util.names import check_vm
+from distjob.aio import AsyncClient
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
@@ -41,16 +40,13 @@ from distjob.history.display import for_display
 from distjob.history.json_form import history_data
 from distjob.history.rules import select
 from distjob.history.times import parse_period
-from distjob.placement.names import is_uuid, placed_names
-from distjob.rules.status import VMStatus
 from distjob.serve.actions import ActionHandlers
 from distjob.serve.auth import TokenFile
-from distjob.serve.guests import busy_vm_named, guest_named
+from distjob.serve.guests import placed_name, read_status, resolve
 from distjob.serve.metrics import CONTENT_TYPE, exposition
 from distjob.serve.middleware import SecurityMiddleware
 from distjob.serve.poller import Poller
-from distjob.serve.snapshot import NamespaceSnapshot, status_to_dict
-from distjob.store import ABSENT
+from distjob.serve.snapshot import NamespaceSnapshot
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -58,7 +54,7 @@ if TYPE_CHECKING:
 
 MAX_STREAMS = 1_000
 MAX_READS = 4
-"""The number of histories that are read at once. Further requests wait."""
+"""The number of single VMs that are read at once. Further requests wait."""
 _HISTORY_PARAMETERS = ("vm", "since", "at", "tz", "display")
 _PAGE_PATHS = {"index.html": "/", "history.html": "/history"}
 _MEDIA_TYPES = {
@@ -96,13 +92,13 @@ def create_app(
     max_streams = min(MAX_STREAMS, connection_limit * 3 // 4)
     events = _EventStreams(poller, max_streams, writable=tokens is not None)
     reads, actions = _ReadHandlers(poller), ActionHandlers(poller, tokens)
-    history = HistoryHandler(poller)
+    single = VMHandlers(poller)
     routes = [
         Route("/v1/vms", reads.vms),
-        Route("/v1/vms/{vm:path}", reads.vm),
+        Route("/v1/vms/{vm:path}", single.status),
         Route("/v1/resources", reads.resources),
-        Route("/v1/history", history.get),
-        Route("/v1/history/{vm:path}", history.get),
+        Route("/v1/history", single.history),
+        Route("/v1/history/{vm:path}", single.history),
         Route("/v1/events", events, methods=["GET"]),
         Route("/metrics", reads.metrics),
         Route("/healthz", reads.healthz),
@@ -206,16 +202,6 @@ class _ReadHandlers:
         chunks = snapshot.changes_since(0, clock.wall())
         return StreamingResponse(_paced(chunks), media_type="application/json")
 
-    async def vm(self, request: Request) -> Response:
-        """Return one VM, even if it is idle, or status 503 if the store cannot be read."""
-        vm = check_vm(request.path_params["vm"])
-        snapshot = await self._snapshot()
-        if entry := snapshot.vms.get(busy_vm_named(vm, snapshot.names)):
-            return Response(entry.json, media_type="application/json")
-        idle = VMStatus(vm=vm, version=ABSENT, holders=(), waiters=(), mask=None)
-        # "strip" has the VM's states in the last few minutes.
-        return JSONResponse(status_to_dict(idle, clock.wall()) | {"name": None, "strip": []})
-
     async def resources(self, _: Request) -> Response:
         """Return all busy resources, or status 503 if the store cannot be read."""
         chunks = (await self._snapshot()).all_resources(clock.wall())
@@ -245,37 +231,45 @@ class _ReadHandlers:
 _UNBUFFERED = {"x-accel-buffering": "no"}  # Otherwise nginx would buffer the events.
 
 
-class HistoryHandler:
-    """Reads histories with the poller's client. Like the other reads, this needs no token."""
+class VMHandlers:
+    """Reads single VMs with the poller's client. Like the other reads, this needs no token."""
 
     def __init__(self, poller: Poller) -> None:
         self._poller = poller
         self._reads = asyncio.Semaphore(MAX_READS)
 
-    async def get(self, request: Request) -> Response:
+    async def status(self, request: Request) -> Response:
+        """Return one VM, even if it is idle, or status 400 or 503."""
+        name = check_vm(request.path_params["vm"])
+        async with self._reads:
+            client, vm = await self._resolve(name)
+            status, placed = await read_status(client, vm), await placed_name(client, vm)
+        content = self._poller.snapshot.vm_json(status, placed, clock.wall())
+        return Response(content, media_type="application/json")
+
+    async def history(self, request: Request) -> Response:
         """Return a VM's history and the server's time, or status 400 or 503."""
         query = request.query_params
-        if unknown := [name for name in query if name not in _HISTORY_PARAMETERS]:
+        if unknown := [key for key in query if key not in _HISTORY_PARAMETERS]:
             raise HTTPException(400, f"unknown parameter {unknown[0]!r}; use since, at or tz")
-        vm = check_vm(request.path_params.get("vm") or query.get("vm", ""))
-        since, at = (query.get(name, "").strip() or None for name in ("since", "at"))
+        name = check_vm(request.path_params.get("vm") or query.get("vm", ""))
+        since, at = (query.get(key, "").strip() or None for key in ("since", "at"))
         start, end = parse_period(since, at, _zone(query.get("tz", "")))
         async with self._reads:
-            snapshot, client = await self._poller.fresh_snapshot(), self._poller.client
-            if snapshot.error or client is None:
-                raise HTTPException(503, snapshot.error)
-            guest = busy_vm_named(vm, snapshot.names)
-            if guest not in snapshot.names and not is_uuid(guest):
-                guest = await guest_named(client, vm)
-            whole = await client.history(guest)
+            client, vm = await self._resolve(name)
+            whole = await client.history(vm)
             # Only the history page sends this parameter, which is no part of the API.
             history = select(for_display(whole) if "display" in query else whole, start, end)
-            name = vm if guest != vm else snapshot.names.get(vm)
-            if not name and is_uuid(vm):
-                placed = await run_on_shard_of_async(client, vm, partial(placed_names, vms=[vm]))
-                name = placed.get(vm)
-        more = {"name": name or None, "now": clock.wall()}
+            guest = await placed_name(client, vm) or self._poller.snapshot.names.get(vm)
+        more = {"name": guest or None, "now": clock.wall()}
         return JSONResponse(msgspec.to_builtins(history_data(history)) | more)
+
+    async def _resolve(self, name: str) -> tuple[AsyncClient, str]:
+        """Return the client and the VM that ``name`` means. Labels are those of the last poll."""
+        client, snapshot = await self._poller.current_client(), self._poller.snapshot
+        if snapshot.error:
+            raise HTTPException(503, snapshot.error)
+        return client, await resolve(client, name, snapshot.names)
 
 
 def _zone(name: str) -> tzinfo | None:

@@ -1,16 +1,18 @@
-"""Add data from the placements to the jobs: the names of guests, and conflicting claims."""
+"""Read the names of guests and their conflicting claims, and find the VM that a name means."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from types import MappingProxyType
 
 from distjob._clients.internal import read_by_shard_async, run_on_all_shards_async
 from distjob._util import clock
+from distjob._util.names import canonical_uuid, check_vm
 from distjob.aio import AsyncClient
-from distjob.errors import BadRequest
+from distjob.limits.status import vm_statuses_of
 from distjob.placement.conflicts import Conflict, find_conflicts
-from distjob.placement.names import find_named, is_uuid, placed_names
+from distjob.placement.names import find_named, is_uuid, only_guest, placed_names
 from distjob.rules.status import VMStatus
 
 CONFLICT_INTERVAL = 5.0
@@ -43,26 +45,42 @@ def _by_name(conflict: Conflict) -> tuple[str, str]:
     return conflict.name, conflict.vm
 
 
-def busy_vm_named(name: str, busy: Mapping[str, str]) -> str:
-    """Return the VM that ``name`` stands for, given the guest's name of each ``busy`` VM.
+async def resolve(
+    client: AsyncClient, name: str, labels: Mapping[str, str] = MappingProxyType({})
+) -> str:
+    """Return the VM that ``name`` means in a request. No other busy VM is read.
 
-    Raises BadRequest if several busy guests have that name.
+    The order is that of `distjob.placement.twins.resolve`, without libvirt. But a busy VM of
+    exactly this name comes first even if it has only twins, because it has its own row on the page.
+
+    Args:
+        client: The client of the namespace.
+        name: The VM as the user gave it.
+        labels: The guest's name of each busy VM, which may be from a label. Only for requests that
+            change nothing.
+
+    Raises:
+        BadRequest: The name is invalid, or several guests have it.
+        BackendUnavailable: The store is unreachable.
     """
-    if name in busy or is_uuid(name):
+    uuid = canonical_uuid(check_vm(name))
+    if uuid == name or not (await read_status(client, name)).idle:
         return name
-    return _only(name, {vm for vm, guest in busy.items() if guest == name and is_uuid(vm)})
+    if uuid:
+        return uuid
+    shards = await run_on_all_shards_async(client, partial(find_named, names=[name]))
+    placed = {vm for named in shards for vm in named.placed[name] if is_uuid(vm)}
+    labelled = {vm for vm, label in labels.items() if label == name}
+    return only_guest(name, placed or labelled) or name
 
 
-async def guest_named(client: AsyncClient, name: str) -> str:
-    """Return the UUID of the running guest ``name``, or else ``name``. Raises as above."""
-    shards = await run_on_all_shards_async(client, partial(find_named, names=[name], scan=False))
-    return _only(name, {vm for named in shards for vm in named.placed[name] if is_uuid(vm)})
+async def read_status(client: AsyncClient, vm: str) -> VMStatus:
+    """Return the status of ``vm``, even if it is unreadable. Raises BackendUnavailable."""
+    return (await read_by_shard_async(client, [vm], vm_statuses_of))[vm]
 
 
-def _only(name: str, vms: set[str]) -> str:
-    if len(vms) > 1:
-        raise BadRequest(
-            f"{name!r} is ambiguous: it is the name of the guests {', '.join(sorted(vms))}."
-            " Give a UUID"
-        )
-    return vms.pop() if vms else name
+async def placed_name(client: AsyncClient, vm: str) -> str:
+    """Return the name in the placement of ``vm``, or "". Raises BackendUnavailable."""
+    if not is_uuid(vm):
+        return ""
+    return (await read_by_shard_async(client, [vm], placed_names))[vm]

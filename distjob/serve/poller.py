@@ -83,15 +83,23 @@ class Poller:
             self.snapshot.last_read is not None and not self.snapshot.error and age <= STALE_AFTER
         )
 
-    def request_poll(self) -> None:
-        """End the idle pause early, for example after a change to the store."""
-        self._poll_requested.set()
+    async def current_client(self) -> AsyncClient:
+        """Return the client, for a request about one VM. Cause no poll while the server is ready.
+
+        Raises:
+            BackendUnavailable: The poller cannot connect.
+        """
+        if not self.ready:
+            await self.fresh_snapshot()
+        if self.client is None:
+            raise BackendUnavailable(self.snapshot.error)
+        return self.client
 
     async def fresh_snapshot(self) -> NamespaceSnapshot:
         """Return the snapshot. If the last poll is older than the interval, wait for a new one."""
         if clock.monotonic() - self._last_attempt > self._interval:
             poll_finished = self._poll_finished
-            self.request_poll()
+            self._poll_requested.set()
             await poll_finished.wait()
         return self.snapshot
 

@@ -98,8 +98,6 @@ class NamespaceSnapshot:
         self.vms, self.resources = self._vms.entries, self._resources.entries
         self.names: dict[str, str] = {}
         """The guest's name of each busy VM, or "" if it is unknown."""
-        self.placed_names: dict[str, str] = {}
-        """The guest's name of each busy VM, as far as its placement has one."""
         self.conflicts: Sequence[Conflict] = ()
         self.error = ""
         """The error of the latest poll, or "" if it succeeded."""
@@ -126,7 +124,6 @@ class NamespaceSnapshot:
         busy = {status.vm: status for status in statuses}
         vm_changes = self._vms.update(busy, next_revision)
         names = {vm: placed_names.get(vm) or name_in_labels(busy[vm]) for vm in busy}
-        self.placed_names = {vm: placed_names.get(vm, "") for vm in busy}
         renamed = {vm for vm, name in names.items() if name != self.names.get(vm, name)}
         vm_changes.changed.extend(renamed.difference(vm_changes.changed))
         self.names = names
@@ -206,6 +203,19 @@ class NamespaceSnapshot:
         """Return the chunks of a JSON object that has all busy resources."""
         head = {"now": now, "store": self.store_state(now)}
         return _chunks(head, resources=(self.resources, list(self.resources)))
+
+    def vm_json(self, status: VMStatus, placed_name: str, now: float) -> bytes:
+        """Return the JSON of a VM whose ``status`` was read after the last poll."""
+        name = placed_name or name_in_labels(status)
+        if status.idle:
+            return _encode_vm(status, name, (), now)
+        entry = self.vms.get(status.vm)
+        if entry and _change_key(entry.status) == _change_key(status):
+            return entry.json
+        history = list(self._histories.get(status.vm, ()))
+        if not history or history[-1][1] != vm_state(status):
+            history.append((now, vm_state(status)))
+        return _encode_vm(status, name, history, now)
 
     def _record_state(self, vm: str, state: VMState, now: float) -> Sequence[tuple[float, VMState]]:
         """Add ``state`` to the VM's history if it changed, drop old items, and return it."""

@@ -234,7 +234,7 @@ def test_migration_shows_its_name_hosts_size_and_the_age_of_stale_progress(
     until(lambda: text(page, "#account") == "Sign out anna")
     with env.jobs.begin_async(vm, "migration out", api="migrateToURI3", labels=labels) as lease:
         lease.set_progress(1.2 * 2**30, 4 * 2**30, "bytes")
-        filter_rows(page, "web-1 hv2.example")
+        filter_rows(page, f"web-1 hv2.example {{{vm.upper()}}}")
         until(lambda: "30 %, 1.2 of 4.0 GiB" in text(page, ".progress"))
         assert (names(page), text(page, ".id")) == (["web-1"], f"web-1 ({vm})")
         assert text(page, ".hosts") == "hv1.example.org → hv2.example.org"

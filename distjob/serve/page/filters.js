@@ -38,8 +38,11 @@ export function sortRows(rows, order) {
   return keyed.map(({ vm }) => vm);
 }
 
+// A UUID in braces or as a URN, which the API and the commands accept too.
+const SPELLED_UUID = /(?:\{\s*)?(?:urn:uuid:)?([0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})(?:\s*\})?/g;
+
 export function filterRows(rows, only, text) {
-  const words = text.toLowerCase().split(/\s+/).filter(Boolean);
+  const words = text.toLowerCase().replace(SPELLED_UUID, "$1").split(/\s+/).filter(Boolean);
   return rows.filter((vm) => FILTERS[only](vm) && words.every((word) => searchText(vm).includes(word) || vm.state.includes(word)));
 }
 

@@ -15,7 +15,7 @@ from distjob.config import load
 from distjob.placement import listings
 from distjob.placement.conflicts import _listed, publish
 from distjob.placement.host import Host
-from distjob.serve.app import HistoryHandler
+from distjob.serve.app import VMHandlers
 from distjob.serve.poller import Poller
 from support.cli import invoke
 from support.servers import require_libvirt
@@ -88,7 +88,7 @@ def test_page_shows_a_stranded_guest(client, config):
 def test_job_without_a_name_shows_the_name_in_the_placement(client, config):
     async def history(poller):
         request = Request({"type": "http", "query_string": b"vm=web-1"})
-        return json.loads((await HistoryHandler(poller).get(request)).body)["vm"]
+        return json.loads((await VMHandlers(poller).history(request)).body)["vm"]
 
     assert served(config, history) == UUID
     assert f"VM '{UUID}' (web-1)" in invoke("abort", UUID).stderr

@@ -27,7 +27,7 @@ from distjob.rules.status import JobStatus, VMStatus
 from distjob.rules.ticket import Left
 from distjob.serve import metrics as metrics_module
 from distjob.serve import snapshot as snapshot_module
-from distjob.serve.app import MAX_READS, HistoryHandler
+from distjob.serve.app import MAX_READS, VMHandlers
 from distjob.serve.auth import TokenFile
 from distjob.serve.metrics import exposition
 from distjob.serve.poller import Poller
@@ -353,7 +353,9 @@ def test_one_scan_finds_the_vms_and_the_resources(monkeypatch: Any) -> None:
     assert (list(poller.snapshot.vms), list(poller.snapshot.resources)) == (["a"], ["b"])
 
 
-def test_only_a_few_histories_are_read_at_once() -> None:
+def test_only_a_few_histories_are_read_at_once(monkeypatch: Any) -> None:
+    monkeypatch.setattr("distjob.serve.app.placed_name", AsyncMock(return_value=""))
+
     async def read_many() -> None:
         release = asyncio.Event()
 
@@ -361,16 +363,15 @@ def test_only_a_few_histories_are_read_at_once() -> None:
             await release.wait()
             return History(vm=vm)
 
-        poller = Mock(fresh_snapshot=AsyncMock(return_value=NamespaceSnapshot()))
-        poller.fresh_snapshot.return_value.names = {"11111111-1111-1111-1111-111111111111": "a"}
-        poller.client.history = Mock(side_effect=slow_read)
-        handler = HistoryHandler(poller)
+        client = Mock(history=Mock(side_effect=slow_read))
+        poller = Mock(snapshot=NamespaceSnapshot(), current_client=AsyncMock(return_value=client))
+        handler = VMHandlers(poller)
         request = Request(
             {"type": "http", "query_string": b"vm=11111111-1111-1111-1111-111111111111"}
         )
-        responses = asyncio.gather(*(handler.get(request) for _ in range(3 * MAX_READS)))
+        responses = asyncio.gather(*(handler.history(request) for _ in range(3 * MAX_READS)))
         await asyncio.sleep(0)  # Each request runs until it has to wait.
-        assert poller.client.history.call_count == MAX_READS
+        assert client.history.call_count == MAX_READS
         release.set()
         assert {response.status_code for response in await responses} == {200}
 
