@@ -17,7 +17,8 @@ process, which has two consequences:
 
 A wait in the kernel has no timeout and would stop all greenlets, so a process polls. It would
 rarely find the gap between two blocks of a busy process. After `PATIENCE` it therefore takes a
-shared lock on the next byte, and calls that have waited less give way to it.
+shared lock on the next byte, and calls that have waited less give way to it. Polling also avoids
+the kernel's deadlock detection, which ignores threads, and so reports deadlocks that do not exist.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ import os
 import stat
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Hashable
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
@@ -53,8 +54,10 @@ PATIENCE = 4 * MAX_DELAY
 class NameLocks:
     """The locks of the names in ``file``. The constructor creates the side file if it is missing.
 
-    A thread can hold one lock at a time, so two threads cannot wait for each other. A call waits
-    for at most ``file.timeout`` seconds. All failures raise the errors of ``file``.
+    A thread can hold the locks of several names, and any thread can end a block. The order of the
+    names is not checked, because a pooled thread holds the locks of unrelated requests. A call
+    waits for at most ``file.timeout`` seconds, which also ends a deadlock. All failures raise the
+    errors of ``file``.
     """
 
     def __init__(self, file: SqliteFile) -> None:
@@ -80,7 +83,6 @@ class NameLocks:
     ) -> Generator[None, None, None]:
         """Like `write`, but yield after the commit, and keep the lock until the generator ends."""
         self.file.check_open()
-        self.check_outside()
         call = _Call(self, name)
 
         def checked_action(conn: Connection) -> None:
@@ -97,11 +99,6 @@ class NameLocks:
         except BaseException:
             call.release()  # A signal handler may have interrupted the first release.
             raise
-
-    def check_outside(self) -> None:
-        """Raise if this thread holds one of the locks, or is waiting for one."""
-        if (self, threading.get_ident()) in _this_process().calls:
-            raise self.file.make_error(FileFault.REENTERED, FileFault.REENTERED.value)
 
     def _prepare(self) -> FileId:
         """Create the side file if it is missing, check that it is usable, and return its id."""
@@ -122,8 +119,8 @@ class _Process:
 
     def __init__(self) -> None:
         self.mutex = signal_safe(threading.RLock())
-        # by owner and thread, in the order of their arrival
-        self.calls: dict[tuple[NameLocks, int], _Call] = {}
+        # by owner, offset and thread, in the order of their arrival
+        self.calls: dict[tuple[NameLocks, int, Hashable], _Call] = {}
         self.descriptors: dict[FileId, int] = {}
 
     def copy_calls(self) -> list[_Call]:
@@ -146,12 +143,14 @@ class _Call:
     """One request for the lock of a name. `release` must follow `acquire`, even if that fails."""
 
     def __init__(self, locks: NameLocks, name: str) -> None:
-        self._caller = locks, threading.get_ident()
         self._locks = locks
         self._name = name
         self.file_id = locks.file_id
         # An even offset below 2**62. Two names get the same one with a probability of 2**-61.
         self.offset = int.from_bytes(blake2b(name.encode(), digest_size=8).digest()) >> 3 << 1
+        # The id tells greenlets apart. But a block can outlive its thread, whose id is then reused.
+        thread = threading.get_ident(), threading.current_thread()
+        self._caller = locks, self.offset, thread
         self._process = _this_process()
         self._descriptor: int | None = None  # set once this call is the first in its queue
         self.running = threading.Lock()  # held until `release`; the next call waits for it
@@ -161,7 +160,10 @@ class _Call:
         """Wait for the earlier calls of this process, and then for other processes."""
         deadline = clock.monotonic() + left(self._locks.file.timeout)
         with self._process.mutex:
-            self._process.calls[self._caller] = self
+            is_repeated = self._process.calls.setdefault(self._caller, self) is not self
+        if is_repeated:  # The thread would probably wait for itself.
+            detail = f"this thread has already asked for the lock of {self._name!r}"
+            raise self._locks.file.make_error(FileFault.REENTERED, detail)
         while previous := self._previous():
             if not previous.running.acquire(timeout=max(0.0, deadline - clock.monotonic())):
                 raise self._busy_error("another call of this process")

@@ -42,6 +42,7 @@ NO_RECIPES = [
     NoRecipe("docs/examples/engines/resize_temporal.py", "begin_step", ON_ITS_ENGINE),
     NoRecipe("docs/examples/flask/test_app.py", "put_disk", "it tests app.py, which has a row"),
     NoRecipe("docs/explanation/fencing.md", "def write_disk", ONE_STEP),
+    NoRecipe("docs/explanation/fencing.md", "def move_disk", ONE_STEP),
     NoRecipe("docs/howto/async-jobs.md", "wait_abort", "it reports the progress of one step"),
     NoRecipe("docs/howto/async-jobs.md", "jobs.orphans()", NO_WORK),
     NoRecipe("docs/howto/asyncio.md", "def resize", ONE_STEP),

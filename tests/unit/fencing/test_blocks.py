@@ -13,6 +13,7 @@ from __future__ import annotations
 import fcntl
 import gc
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -21,8 +22,10 @@ import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import product
+from hashlib import blake2b
+from itertools import permutations, product
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -37,7 +40,7 @@ from distjob.errors import (
     StaleToken,
 )
 from distjob.rules.jobs import Slot
-from support.guards import Guard, sync
+from support.guards import Guard, granted, sync
 from support.servers.node import wait_for
 
 SCRIPT = Path(__file__).parents[2] / "scripts" / "guard_user.py"
@@ -345,19 +348,24 @@ def test_waiter_of_a_closed_guard_is_not_admitted(path, guard):
     assert guard.highest("vm", Slot.SYNC) == 7
 
 
+def wait_for_waiter(path, pid):
+    """Wait until the process ``pid`` has told other processes that it waits for a lock."""
+    inode = Path(f"{path}-locks").stat().st_ino
+    wait_for(
+        lambda: any(
+            f"READ {pid} " in line and f":{inode} " in line
+            for line in Path("/proc/locks").read_text().splitlines()
+        ),
+        "the waiter's lock",
+    )
+
+
 @contextmanager
 def frozen_waiter(path, guard, victim):
     """Let ``victim`` wait for a block with the token 8, stop that process, and end the block."""
-    status = Path(f"{path}-locks").stat()
     with guard.exclusively("vm", sync(7)):
         victim.send("enter", path, "vm", 8, LONG)
-        wait_for(
-            lambda: any(
-                f"READ {victim.popen.pid} " in line and f":{status.st_ino} " in line
-                for line in Path("/proc/locks").read_text().splitlines()
-            ),
-            "the waiter's lock",
-        )
+        wait_for_waiter(path, victim.popen.pid)
         victim.popen.send_signal(signal.SIGSTOP)
         os.waitpid(victim.popen.pid, os.WUNTRACED)
     yield
@@ -378,18 +386,124 @@ def test_frozen_waiter_does_not_keep_the_vm_locked(path, guard, victim):
         assert call(patient, "exclusively", "vm", 7) == "done"
 
 
-def test_threads_that_nest_in_opposite_order_are_refused_instead_of_deadlocking(path):
-    inside = threading.Barrier(2)
+# -- several blocks of one thread -----------------------------------------------------------------
 
-    def nest(outer, inner):
-        with guard.exclusively(outer, sync(7)):
-            inside.wait(LONG)
-            results = [call(guard, method, inner, 7) for method in METHODS]
-            inside.wait(LONG)
-        return results
 
-    with Guard(path, wait=5) as guard, ThreadPoolExecutor(2) as pool:
-        assert list(pool.map(nest, "ab", "ba")) == [[BadRequest.__name__] * 3] * 2
+@pytest.mark.parametrize("leaver", ["same thread", "another thread"])
+@pytest.mark.parametrize("order", list(permutations("abc")), ids="".join)
+def test_thread_is_refused_only_for_the_vms_of_its_open_blocks(path, guard, probe, order, leaver):
+    """A pooled thread enters the blocks of several requests, which end in any order."""
+    blocks = {vm: ExitStack() for vm in "abc"}
+    with ThreadPoolExecutor(1) as pool:
+        for vm, block in blocks.items():
+            block.enter_context(guard.exclusively(vm, sync(7)))
+        for ended in order:
+            block = blocks.pop(ended)
+            if leaver == "same thread":
+                block.close()
+            else:
+                pool.submit(block.close).result()
+            for vm, method in product("abc", METHODS):
+                results = [
+                    call(guard, method, vm, 7),
+                    pool.submit(call, guard, method, vm, 7).result(),
+                ]
+                refusals = ["BadRequest", "BackendUnavailable"]
+                assert results == (refusals if vm in blocks else ["done", "done"])
+            for vm in "abc":
+                result = probe("call", path, "forget", vm, 7)
+                assert result == ("BackendUnavailable" if vm in blocks else "done")
+
+
+def test_new_thread_with_the_id_of_an_ended_one_waits_for_its_block(guard, monkeypatch):
+    same_id = SimpleNamespace(**vars(threading) | {"get_ident": lambda: 1})
+    monkeypatch.setattr(namelocks, "threading", same_id)
+    with ExitStack() as block:
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(block.enter_context, guard.exclusively("vm", sync(7))).result()
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(call, guard, "admit", "vm", 8).result() == "BackendUnavailable"
+
+
+def test_block_keeps_its_lock_when_its_own_thread_closes_the_guard(path, guard, probe):
+    with Guard(path) as closed, closed.exclusively("vm", sync(7)):
+        closed.close()
+        check_invariant(path, guard, probe)
+    check_free(path, guard, probe)
+
+
+def test_name_with_the_same_hash_does_not_release_the_lock(path, guard, probe, monkeypatch):
+    with guard.exclusively("vm", sync(7)):
+        monkeypatch.setattr(namelocks, "blake2b", lambda _, **size: blake2b(b"vm", **size))
+        assert call(guard, "exclusively", "other", 7) == "BadRequest"
+        assert probe("call", path, "admit", "vm", 8) == "BackendUnavailable"
+
+
+def test_block_of_a_vm_contains_another_spelling_but_not_a_resource_of_its_name(guard):
+    with guard.exclusively("VM", granted(7, "vm", "VM")):
+        with guard.exclusively("vm", granted(1, "vm", "vm")):
+            pass
+        with pytest.raises(BadRequest, match="lock of 'VM'"):
+            guard.admit("VM", granted(7, "resource", "VM"))
+
+
+def test_processes_whose_threads_wait_crosswise_get_no_deadlock_error(path, guard, holder):
+    """A waiting `fcntl.lockf` would fail with EDEADLK, although the block of "b" can end."""
+    with Guard(path, wait=LONG) as patient, ThreadPoolExecutor(1) as pool:
+        assert holder("enter", path, "a", 7) == "done"
+        with guard.exclusively("b", sync(7)):
+            waiter = pool.submit(call, patient, "exclusively", "a", 8)
+            holder.send("enter", path, "b", 7, LONG)
+            wait_for_waiter(path, os.getpid())
+            wait_for_waiter(path, holder.popen.pid)
+        assert holder.receive() == "done"
+        assert holder("leave") == "done"
+        assert waiter.result() == "done"
+
+
+def test_callers_that_nest_in_opposite_orders_continue_when_the_first_wait_ends(path, guard):
+    def nest():
+        with patient.exclusively("a", sync(7)):
+            return call(patient, "exclusively", "b", 7)
+
+    with Guard(path, wait=LONG) as patient, ThreadPoolExecutor(1) as pool:
+        with guard.exclusively("b", sync(7)):
+            other = pool.submit(nest)
+            wait_for_calls(3)
+            with pytest.raises(BackendUnavailable, match="nested in different orders"):
+                guard.admit("a", sync(7))
+        assert other.result() == "done"
+
+
+@pytest.fixture
+def move_disk():
+    """Provide the manual's function that guards several VMs."""
+    page = (Path(__file__).parents[3] / "docs" / "explanation" / "fencing.md").read_text()
+    names = {}
+    exec(re.search(r"(?s)from contextlib import ExitStack\n.*?\n(?=with )", page)[0], names)
+    return names["move_disk"]
+
+
+def test_callers_of_the_manuals_recipe_do_not_deadlock(path, guard, move_disk):
+    """With the order of its argument, each caller would get one VM and wait for the other."""
+    with Guard(path, wait=5) as patient, ThreadPoolExecutor(2) as pool:
+        with guard.exclusively("a", sync(7)), guard.exclusively("b", sync(7)):
+            moves = [
+                pool.submit(move_disk, patient, dict.fromkeys(order, sync(7)))
+                for order in ("ab", "ba")
+            ]
+            wait_for_calls(4)
+        assert [move.exception() for move in moves] == [None, None]
+
+
+@pytest.mark.parametrize("stale", "ab")
+def test_manuals_recipe_changes_nothing_if_one_fence_is_stale(guard, move_disk, stale, capsys):
+    guard.admit(stale, sync(8))
+    with pytest.raises(StaleToken):
+        move_disk(guard, dict.fromkeys("ab", sync(7)))
+    assert capsys.readouterr().out == ""
+    move_disk(guard, dict.fromkeys("ab", sync(8)))
+    assert capsys.readouterr().out == "disk moved\n"
 
 
 # -- the side file --------------------------------------------------------------------------------

@@ -121,15 +121,11 @@ def test_exception_in_an_exclusive_block_releases_the_lock(
         other.admit("vm", sync(8))
 
 
-def test_guard_calls_inside_its_own_exclusive_block_are_rejected(guard: fencing.Guard) -> None:
+def test_second_call_for_the_vm_inside_its_block_is_rejected(guard: fencing.Guard) -> None:
     with guard.exclusively("vm", sync(7)):
-        for call in (
-            lambda: guard.admit("vm", sync(7)),
-            lambda: guard.highest("vm", Slot.SYNC),
-            guard.close,
-        ):
-            with pytest.raises(BadRequest, match="exclusively"):
-                call()
+        with pytest.raises(BadRequest, match=r"lock of 'vm'.*exclusively"):
+            guard.admit("vm", sync(7))
+        assert guard.highest("vm", Slot.SYNC) == 7
     guard.admit("vm", sync(8))
 
 
@@ -254,7 +250,8 @@ def test_call_from_another_task_during_an_exclusive_block_fails_with_advice(
         task = asyncio.create_task(await_inside_block())
         await entered.wait()
         with pytest.raises(BadRequest, match=r"do not await in that body.*asyncio\.to_thread"):
-            guard.admit("other", sync(1))
+            guard.admit("vm", sync(1))
+        guard.admit("other", sync(1))
         await task
 
     asyncio.run(main())
