@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
@@ -116,6 +117,32 @@ def test_job_stays_until_the_thread_of_a_cancelled_wait_returns(block, cancel, c
 
         change.finish.set()
         await until_holders(other, [])
+
+    run(scenario)
+
+
+LOOKUPS = {
+    "connection": lambda _: asyncio.open_connection("hook.invalid", 443),
+    "name": lambda loop: loop.getaddrinfo("hook.invalid", 443),
+    "address": lambda loop: loop.getnameinfo(("127.0.0.1", 443)),
+}
+
+
+@pytest.mark.parametrize("debug", [False, True], ids=["normal", "debug"])
+@pytest.mark.parametrize("look_up", LOOKUPS.values(), ids=LOOKUPS)
+@pytest.mark.parametrize("block", BLOCKS.values(), ids=BLOCKS)
+def test_cancelled_dns_lookup_does_not_keep_the_job(block, look_up, debug, monkeypatch):
+    async def scenario(jobs, other, change):
+        for name in "getaddrinfo", "getnameinfo":
+            monkeypatch.setattr(socket, name, lambda *_: change())
+        loop = asyncio.get_running_loop()
+        loop.set_debug(debug)
+        async with block(jobs):
+            lookup = asyncio.create_task(look_up(loop))
+            await until_async(change.started.is_set)
+            lookup.cancel()
+            await asyncio.wait([lookup])
+        assert await holders(other) == []
 
     run(scenario)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import socket
 import threading
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 
@@ -164,6 +165,32 @@ def test_error_beside_a_thread_keeps_the_job_until_the_thread_has_ended(jobs, st
     finally:
         release.set()
     assert ending(jobs, "vm", ticket)[0] == "failed"
+
+
+@pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+@pytest.mark.parametrize("options", [{}, {"hold": 3600}], ids=["unlimited", "limited"])
+def test_error_beside_a_dns_lookup_does_not_keep_the_job(jobs, start, monkeypatch, options):
+    started, release, threads = threading.Event(), threading.Event(), []
+
+    def look_up(*_):
+        threads.append(threading.current_thread().name)
+        started.set()
+        release.wait()
+
+    async def handler(_job):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(asyncio.open_connection("hook.invalid", 443))
+            await asyncio.to_thread(started.wait)
+            raise OSError
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    start({"backup": handler}, attempts=1, **options)
+    try:
+        assert ending(jobs, "vm", worker.accept(jobs, "vm", "backup"))[0] == "failed"
+    finally:
+        release.set()
+    # With a time limit, a lookup that hangs takes no thread of the default executor.
+    assert threads[0].startswith("distjob-step") == bool(options)
 
 
 @pytest.mark.parametrize("start", ["asyncio"], indirect=True)
