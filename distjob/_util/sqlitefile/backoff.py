@@ -35,8 +35,8 @@ DELAY_PER_USER = 0.0004
 Together they then retry about 3,000 times a second. With a quarter of this value, a thousand
 waiters made no progress.
 """
-QUEUED_FACTOR = 10
-"""Queued threads wait this many times longer. They still retry, in case the first one stalls."""
+QUEUED_DELAY = 2.0
+"""The delay in seconds of a queued thread. It retries only in case the first thread stalls."""
 MAX_USERS = 1000
 """The upper limit for the number of users, and the number to assume if it is unknown."""
 
@@ -51,11 +51,10 @@ def retries(file: Path, users: int, timeout: float) -> Generator[bool, None, Non
     """
     deadline = clock.monotonic() + timeout
     queue = _QUEUES.setdefault((os.getpid(), file), threading.RLock())
-    queued_delay = QUEUED_FACTOR * (FAST_DELAY + DELAY_PER_USER * min(users, MAX_USERS))
     first = queue.acquire(blocking=False)
     try:
         while not first and (limit := deadline - clock.monotonic()) > 0:
-            first = queue.acquire(timeout=jitter(min(queued_delay, limit)))
+            first = queue.acquire(timeout=jitter(min(QUEUED_DELAY, limit)))
             yield True  # Retry at once: the previous first thread probably found the file free.
         started = clock.monotonic()
         while (now := clock.monotonic()) < deadline:

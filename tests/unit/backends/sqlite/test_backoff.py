@@ -9,6 +9,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -53,6 +54,7 @@ def test_only_one_waiter_at_a_time_retries_quickly(
 def test_threads_of_one_process_queue_for_each_file(tmp_path, monkeypatch):
     file, paused = tmp_path / "jobs.db", []
     monkeypatch.setattr(backoff, "sleep_before_retry", lambda *args: paused.append(args))
+    monkeypatch.setattr(backoff, "QUEUED_DELAY", 0.01)
 
     def slept_before_retry(steps):
         paused.clear()
@@ -70,6 +72,19 @@ def test_threads_of_one_process_queue_for_each_file(tmp_path, monkeypatch):
             assert slept_before_retry(unrelated)
         assert not slept_before_retry(queued)  # the file was probably just free
         assert slept_before_retry(queued)  # it is now first in the queue
+
+
+@pytest.mark.parametrize("users", [1, 5, 1000])
+@pytest.mark.parametrize(("timeout", "shortest", "longest"), [(30.0, 1.0, 2.0), (0.5, 0.0, 0.5)])
+def test_queued_thread_retries_rarely_but_within_its_timeout(
+    tmp_path, monkeypatch, users, timeout, shortest, longest
+):
+    file, queue = tmp_path / "jobs.db", Mock(**{"acquire.return_value": False})
+    monkeypatch.setitem(backoff._QUEUES, (os.getpid(), file), queue)
+    monkeypatch.setattr(backoff, "clock", SimpleNamespace(monotonic=lambda: 0.0))
+    with closing(backoff.retries(file, users, timeout)) as queued:
+        assert next(queued)
+    assert shortest <= queue.acquire.call_args.kwargs["timeout"] <= longest
 
 
 def test_interrupted_waiter_leaves_the_queue(tmp_path, monkeypatch):
