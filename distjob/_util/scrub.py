@@ -32,8 +32,6 @@ _SECRETS = [
         rf"""((?<![\w+])(?!{USER_SCHEME})[\w+]{{1,20}}://)[^\s:/'"]{{1,4096}}(?=@)""",
         rf"""(authorization['"]?[:=] *['"]?(?:basic|bearer|token) +){_VALUE}""",
         rf"""({_NAME}(?: ?= ?|['"]: ?(?=['"]))['"]?)(?!basic |bearer |token ){_VALUE}""",
-        # An HTTP header or a line of YAML. In a sentence, more words follow the colon.
-        rf"""({_NAME}: +)[^\s'"]+(?=['")\]]{{0,8}}[ \r]*(?:\n|\Z))""",
         # The repr of bytes, and JSON inside a JSON string.
         rf"""({_NAME}['"]?[:=] ?b['"]|{_NAME}\\": ?\\")[^'"\\\n]+""",
         rf"""(:key=){_VALUE}""",  # in QEMU's rbd: addresses
@@ -42,6 +40,23 @@ _SECRETS = [
         rf"""(--[\w-]{{0,20}}(?:{_NAME}|token)(?:['"], ['"]| +['"]?))(?!-){_VALUE}""",
     )
 ]
+_FIELD = re.compile(rf"""({_NAME}: +)([^\s'"]+)(?=['")\]]{{0,8}}[ \r]*(?:\n|\Z))""", _FLAGS)
+"""An HTTP header or a line of YAML, or else an error message whose cause is one word."""
+_SUBJECT = re.compile(
+    r"""(?<![^\s'"(\[]) (?:
+        # A noun after two words, of which one is in lower case: "reset vm-42 password".
+        (?: [a-z]+ [ ] \w[\w'-]* | \w[\w'-]* [ ] [a-z]+ ) [ ] (?: pass(?:word|wd|phrase)? | secret )
+        # An absolute path: "/etc/passwd".
+        | /[\w./-]+
+    ) :[ ] \Z""",
+    re.VERBOSE,
+)
+"""The end of the text that says what has failed. One word makes only a label: "new password"."""
+_MAX_SUBJECT = 200
+"""The number of characters that are searched for `_SUBJECT`."""
+_WORD = r"(?:[A-Z]?[a-z]{1,14}|[A-Z]{1,15})"
+_CAUSE = re.compile(rf"(?:{_WORD}(?:[-_]{_WORD})?|[A-Za-z]+Error|[0-9]{{1,3}})[.)\]]*")
+"""A cause such as ``timeout``, ``ENOSPC``, ``read-only``, ``TimeoutError`` or ``503``."""
 _SECRET_KEY = re.compile(rf"{_NAME}\Z", _FLAGS)
 _SECRET_FLAG = re.compile(rf"--[\w-]*(?:{_NAME}|token)\Z", _FLAGS)
 
@@ -50,7 +65,16 @@ def scrubbed(text: str) -> str:
     """Return ``text`` with ``***`` in place of each secret that can be recognized."""
     for pattern in _SECRETS:
         text = pattern.sub(rf"\1{HIDDEN}", text)
-    return text
+    return _FIELD.sub(_scrubbed_field, text)
+
+
+def _scrubbed_field(field: re.Match[str]) -> str:
+    """Hide the value of a `_FIELD`, unless the text on both sides of the colon is prose."""
+    name, value = field.groups()
+    start = field.start(2)
+    if _CAUSE.fullmatch(value) and _SUBJECT.search(field.string, start - _MAX_SUBJECT, start):
+        return field[0]
+    return name + HIDDEN
 
 
 def scrubbed_data(value: Any, *, is_secret: bool = False) -> Any:

@@ -267,6 +267,8 @@ ERRORS = [
     lambda secret: OSError(5, "failed", f"https://pool.invalid/vm?sv=1&sig={secret}&se=2"),
     lambda secret: JobFailed(f"redis://{quote(secret, safe='')}@pool.invalid is down"),
     lambda secret: ValueError(f"pool.invalid:6380,password={secret},ssl=True"),
+    lambda secret: ValueError(f"pool.invalid failed: X-Auth-Token: {quote(secret, safe='')}"),
+    lambda secret: ValueError(f"pool.invalid refused the password: {quote(secret, safe='')}"),
     lambda secret: ValueError({"host": "pool.invalid", "password": secret}),
     lambda secret: ValueError(f"<graphics listen='pool.invalid' passwd='{secret} x'/>"),
     lambda secret: ValueError(f"pool.invalid {'x' * 950} https://backup:{secret}{secret}@pool"),

@@ -1,6 +1,7 @@
 """Scrubbing keeps what is no secret. tests/fault/test_secret_invariant.py tests what it hides."""
 
 import logging
+from itertools import product
 
 import pytest
 
@@ -44,6 +45,40 @@ def test_text_without_a_secret_is_kept(text):
 )
 def test_only_the_secret_is_hidden(form):
     assert scrubbed(form.format("s3cret")) == scrubbed(form.format("***")) == form.format("***")
+
+
+SUBJECTS = [
+    "cannot reset the root password: ",
+    "Cannot change password: ",
+    "cannot set vm-42 password: ",
+    "cannot read the guest's passphrase: ",
+    "failed to define secret: ",
+    "cannot write /mnt/guest/etc/passwd: ",
+    "/run/secrets/db_password: ",
+]
+FIELDS = [
+    *("password: ", "db:\n  password: ", "- password: ", "cannot log in\npassword: "),
+    *("X-Auth-Token: ", "request failed: X-Auth-Token: ", "request failed with X-Auth-Token: "),
+    *("sent the header Authorization: ", "cannot log in with db_password: "),
+    *("login failed, password: ", "new password: ", "user=me with password: "),
+    *("user: me password: ", "12 INFO password: ", "secret/db/password: "),
+]
+CAUSES = ["timeout", "Forbidden.", "ENOSPC", "NOT_FOUND", "read-only", "TimeoutError", "503"]
+SECRETS = ["hunter2", "pa$$word", "xKqTzb", "123456", "correct-horse-battery", "q" * 16]
+FRAMES = ["{}", "JobFailed: {}", "OSError('{}')", "failed ({})", "{}\r\nnext", "x" * 300 + " {}"]
+
+
+@pytest.mark.parametrize("frame", FRAMES, ids=range(len(FRAMES)))
+def test_word_after_a_colon_is_kept_only_if_both_sides_are_prose(frame):
+    for before, after in product(SUBJECTS + FIELDS, CAUSES + SECRETS):
+        text = frame.format(before + after)
+        result = scrubbed(text)
+        if before in SUBJECTS and after in CAUSES:
+            assert result == text
+        else:
+            assert f"{before}***" in result
+            assert after not in result
+        assert scrubbed(result) == result
 
 
 def test_only_text_changes_in_data():
