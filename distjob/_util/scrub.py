@@ -32,6 +32,8 @@ _SECRETS = [
         rf"""((?<![\w+])(?!{USER_SCHEME})[\w+]{{1,20}}://)[^\s:/'"]{{1,4096}}(?=@)""",
         rf"""(authorization['"]?[:=] *['"]?(?:basic|bearer|token) +){_VALUE}""",
         rf"""({_NAME}(?: ?= ?|['"]: ?(?=['"]))['"]?)(?!basic |bearer |token ){_VALUE}""",
+        # An HTTP header or a line of YAML. In a sentence, more words follow; see also `_is_cause`.
+        rf"""({_NAME}: +)(?P<word>[^\s'"]+)(?=['")\]]{{0,8}}[ \r]*(?:\n|\Z))""",
         # The repr of bytes, and JSON inside a JSON string.
         rf"""({_NAME}['"]?[:=] ?b['"]|{_NAME}\\": ?\\")[^'"\\\n]+""",
         rf"""(:key=){_VALUE}""",  # in QEMU's rbd: addresses
@@ -40,8 +42,6 @@ _SECRETS = [
         rf"""(--[\w-]{{0,20}}(?:{_NAME}|token)(?:['"], ['"]| +['"]?))(?!-){_VALUE}""",
     )
 ]
-_FIELD = re.compile(rf"""({_NAME}: +)([^\s'"]+)(?=['")\]]{{0,8}}[ \r]*(?:\n|\Z))""", _FLAGS)
-"""An HTTP header or a line of YAML, or else an error message whose cause is one word."""
 _SUBJECT = re.compile(
     r"""(?<![^\s'"(\[]) (?:
         # A noun after two words, of which one is in lower case: "reset vm-42 password".
@@ -64,17 +64,20 @@ _SECRET_FLAG = re.compile(rf"--[\w-]*(?:{_NAME}|token)\Z", _FLAGS)
 def scrubbed(text: str) -> str:
     """Return ``text`` with ``***`` in place of each secret that can be recognized."""
     for pattern in _SECRETS:
-        text = pattern.sub(rf"\1{HIDDEN}", text)
-    return _FIELD.sub(_scrubbed_field, text)
+        text = pattern.sub(_replacement, text)
+    return text
 
 
-def _scrubbed_field(field: re.Match[str]) -> str:
-    """Hide the value of a `_FIELD`, unless the text on both sides of the colon is prose."""
-    name, value = field.groups()
-    start = field.start(2)
-    if _CAUSE.fullmatch(value) and _SUBJECT.search(field.string, start - _MAX_SUBJECT, start):
-        return field[0]
-    return name + HIDDEN
+def _replacement(match: re.Match[str]) -> str:
+    return match[0] if _is_cause(match) else match[1] + HIDDEN
+
+
+def _is_cause(match: re.Match[str]) -> bool:
+    """Return whether ``match`` is the cause of an error: both sides of its colon are prose."""
+    if match.lastgroup != "word" or not _CAUSE.fullmatch(match["word"]):
+        return False
+    start = match.start("word")
+    return bool(_SUBJECT.search(match.string, start - _MAX_SUBJECT, start))
 
 
 def scrubbed_data(value: Any, *, is_secret: bool = False) -> Any:

@@ -81,6 +81,10 @@ def test_word_after_a_colon_is_kept_only_if_both_sides_are_prose(frame):
         assert scrubbed(result) == result
 
 
+def test_field_is_hidden_although_its_name_is_part_of_another_secret():
+    assert scrubbed("https://host/?key=password: s3cret") == "https://host/?key=*** ***"
+
+
 def test_only_text_changes_in_data():
     data = {"token": "a", "key": "b", "secret": None, "password": 1, "list": [1.5, "--pass"]}
     assert scrubbed_data(data) == data
