@@ -50,7 +50,8 @@ def pack_command(command: Command) -> bytes:
     crashes the interpreter if a handler raises.
     """
     if _STRING_TYPES.issuperset(map(type, command)):  # as in every commit
-        return hiredis.pack_command(tuple(command))
+        packed: bytes = hiredis.pack_command(tuple(command))
+        return packed
     return b"".join(_PACKER.pack(*command))
 
 
