@@ -7,6 +7,7 @@ result again does not change it.
 
 from __future__ import annotations
 
+import errno
 import logging
 import re
 import traceback
@@ -54,9 +55,16 @@ _SUBJECT = re.compile(
 """The end of the text that says what has failed. One word makes only a label: "new password"."""
 _MAX_SUBJECT = 200
 """The number of characters that are searched for `_SUBJECT`."""
-_WORD = r"(?:[A-Z]?[a-z]{1,14}|[A-Z]{1,15})"
-_CAUSE = re.compile(rf"(?:{_WORD}(?:[-_]{_WORD})?|[A-Za-z]+Error|[0-9]{{1,3}})[.)\]]*")
-"""A cause such as ``timeout``, ``ENOSPC``, ``read-only``, ``TimeoutError`` or ``503``."""
+_CAUSE = re.compile(
+    rf"""(?:
+        (?i: time-?out | denied | forbidden | unauthorized | refused | rejected | failed | expired
+            | locked | busy | unavailable | unreachable | unsupported | invalid | missing
+            | not[-_]found | read-only )
+        | {"|".join(errno.errorcode.values())} | [A-Z][A-Za-z]*Error | [45][0-9][0-9]
+    ) [.)\]]*""",
+    re.VERBOSE,
+)
+"""The usual causes of one word. Any other word may be a password."""
 _SECRET_KEY = re.compile(rf"{_NAME}\Z", _FLAGS)
 _SECRET_FLAG = re.compile(rf"--[\w-]*(?:{_NAME}|token)\Z", _FLAGS)
 

@@ -64,7 +64,18 @@ FIELDS = [
     *("user: me password: ", "12 INFO password: ", "secret/db/password: "),
 ]
 CAUSES = ["timeout", "Forbidden.", "ENOSPC", "NOT_FOUND", "read-only", "TimeoutError", "503"]
-SECRETS = ["hunter2", "pa$$word", "xKqTzb", "123456", "correct-horse-battery", "q" * 16]
+SECRETS = [
+    "swordfish",
+    "Sunshine",
+    "open-sesame",
+    "ELEPHANT",
+    "hunter2",
+    "pa$$word",
+    "xKqTzb",
+    "123456",
+    "correct-horse-battery",
+    "q" * 16,
+]
 FRAMES = ["{}", "JobFailed: {}", "OSError('{}')", "failed ({})", "{}\r\nnext", "x" * 300 + " {}"]
 
 
