@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 from distjob.errors import BackendUnavailable, ClientClosed, OutcomeUnknown, RecordError
@@ -61,6 +62,13 @@ def retry_while_valid(
                 raise
         yield from perform(Wait(backoff(failures)))
         state.set_deadline(min(last_deadline, session.deadline))
+
+
+def read_for_owner(state: ClientState, vm: str, read: Callable[[ClientState, str], Op[R]]) -> Op[R]:
+    """Run ``read`` with `retry_while_valid`, for a caller whose job an error would interrupt."""
+    if state.session is None:
+        return read(state, vm)
+    return retry_while_valid(state, state.session, partial(read, state, vm))
 
 
 def with_session(state: ClientState, operation: Callable[[Session], Op[R]]) -> Op[R]:

@@ -33,7 +33,7 @@ from distjob.libvirt._process.native import Direct
 from distjob.libvirt._process.runtime import Runtime, result_of
 from distjob.placement import protocol as placement_ops
 from distjob.protocol.effects import Op
-from distjob.protocol.retry import retry_while_valid
+from distjob.protocol.retry import read_for_owner
 from distjob.protocol.state import ClientState
 from distjob.protocol.state.held import OnError
 from distjob.protocol.status import status
@@ -96,16 +96,8 @@ def _name_label(name: str) -> dict[str, str]:
 
 
 async def read_for_call(jobs: AnyClient, vm: str, read: Callable[[ClientState, str], Op[T]]) -> T:
-    """Read something about ``vm``, and retry for as long as the client's session is renewed.
-
-    The caller usually holds a job, which an error of the store would interrupt.
-    """
-
-    def operation(state: ClientState) -> Op[T]:
-        if state.session is None:
-            return read(state, vm)
-        return retry_while_valid(state, state.session, partial(read, state, vm))
-
+    """Run `read_for_owner` with a client of either API."""
+    operation = partial(read_for_owner, vm=vm, read=read)
     if isinstance(jobs, Client):
         return run_on_shard_of(jobs, vm, operation)
     return await run_on_shard_of_async(jobs, vm, operation)
