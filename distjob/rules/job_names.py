@@ -47,7 +47,8 @@ def parse_enum(enum: type[E], value: object, vm: str) -> E:
         BadRequest: ``value`` is anything else. ``vm`` is only used in the message.
     """
     if isinstance(value, str) and (isinstance(value, enum) or type(value) not in _USAGE):
-        member = _public_members(enum).get(stored_spelling(value))
+        members = _public_members(enum)
+        member = members.get(value) or members.get(stored_spelling(value))
         if isinstance(member, enum):
             return member
     raise BadRequest(f"VM {vm!r}: {_explain_invalid(enum, value)}")

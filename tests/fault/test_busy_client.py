@@ -63,10 +63,10 @@ def link(kind, request):
 def test_ends_succeed_although_together_they_take_longer_than_the_deadline_of_one(
     kind, api, link, fresh_namespace
 ):
-    """One end has half of the default TTL of 10 s, and 40 replies take 8 s."""
+    """A session's deadline is at most 9 s away, and 40 replies take 10 s."""
     with connected(api, settings_for(kind, [link.address], fresh_namespace)) as jobs:
         permits = [jobs.acquire("template", shared=True) for _ in range(40)]
-        with slow_replies([link], 0.2), ThreadPoolExecutor(len(permits)) as pool:
+        with slow_replies([link], 0.25), ThreadPoolExecutor(len(permits)) as pool:
             for end in [pool.submit(permit.end) for permit in permits]:
                 end.result()
         assert jobs.resources() == []

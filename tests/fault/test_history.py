@@ -114,6 +114,7 @@ def test_entries_outlast_an_outage_and_those_without_room_leave_a_gap(
         assert len(listener.of_type(HistoryDropped)) == 1
 
 
+@pytest.mark.usefixtures("short_retries")
 def test_an_end_that_the_store_did_not_confirm_says_so(settings, store, proxy, reader) -> None:
     with Client(store, ttl=8, history=True) as jobs:
         lease = jobs.begin("vm", "modify")

@@ -183,6 +183,7 @@ def test_hung_server_does_not_block_calls_beyond_their_deadlines(
     with Client(open_backend(load(raw_settings)), ttl=timeout) as jobs:
         lease = jobs.begin("vm", Job.MODIFY)
         async_job = jobs.begin_async("long", AsyncJob.BACKUP)
+        jobs._state.session.retry_period = 1.0
         server = request.getfixturevalue(SERVER_FIXTURES[kind])
         server.pause()
         try:
@@ -196,13 +197,11 @@ def test_hung_server_does_not_block_calls_beyond_their_deadlines(
                 with pytest.raises((BackendUnavailable, OutcomeUnknown)):
                     call()
                 assert clock.monotonic() - started < timeout / 2
-            jobs._state.ttl = 2.0  # an end retries for half of it; the session keeps its TTL
             started = clock.monotonic()
             with pytest.raises((OutcomeUnknown, LeaseLost)):
                 lease.end()
             assert clock.monotonic() - started < timeout / 2
         finally:
-            jobs._state.ttl = timeout
             server.resume()
         jobs.begin("vm", Job.MODIFY, wait=WAIT_TIMEOUT).end()
         if async_job.lost:

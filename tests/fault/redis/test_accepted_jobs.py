@@ -117,7 +117,7 @@ def fail_over_before(monkeypatch, fail_over):
 
 def accept_unconfirmed(ctl):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ctl.shard.state, "ttl", 2.0)  # the call retries for half of this
+        patch.setattr(ctl.shard.state.session, "retry_period", 1.0)
         with pytest.raises(OutcomeUnknown):
             ctl.accept()
     wait_for(lambda: ctl.job().awaits_worker, "the acceptance on the primary")

@@ -192,6 +192,7 @@ def test_partitioned_holder_loses_its_lease_before_another_is_granted(
     until(lambda: keep(a.try_begin("vm", Job.MODIFY)))  # with a new session
 
 
+@pytest.mark.usefixtures("short_retries")
 def test_end_during_an_outage_is_completed_in_the_background(make_client, proxy, redis_server):
     a, b = make_client(proxy.port, "a", ttl=6.0), make_client(redis_server.port, "b")
     lease = a.begin("vm", Job.MODIFY)

@@ -449,8 +449,10 @@ def test_a_job_that_outlives_its_lease_needs_the_replicas(client, server, replic
     with pytest.raises(OutcomeUnknown, match=rf"not confirmed.* \(127.0.0.1:{replica.node.port}\)"):
         orphaning("unconfirmed", wait=0.1)
     wait_for(lambda: jobs.status("unconfirmed").idle, "the withdrawal")
-    with pytest.raises(OutcomeUnknown, match="not confirmed"):
-        plain.allow(Job.QUERY)
+    plain._held.session.retry_period = 1.0
+    for _ in "first call", "repeated call":
+        with pytest.raises(OutcomeUnknown, match="not confirmed"):
+            plain.allow(Job.QUERY)
     promoted = client(replica.promote())
     # `long` is the VM's async job.
     assert promoted.status("confirmed").long.token == confirmed.token

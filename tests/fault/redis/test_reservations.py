@@ -82,7 +82,7 @@ def test_number_of_a_step_survives_a_failover(engine, stall_replica, fail_over):
 def test_repeated_reserve_returns_no_ticket_that_the_replica_lacks(engine, stall_replica):
     stall_replica()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(engine.shard.state, "ttl", 2.0)  # the call retries for half of this
+        patch.setattr(engine.shard.state.session, "retry_period", 1.0)
         with pytest.raises(OutcomeUnknown):
             engine.reserve()
     wait_for(lambda: engine.job().reservation, "the reservation on the primary")

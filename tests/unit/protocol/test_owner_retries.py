@@ -5,13 +5,18 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from distjob.errors import BackendUnavailable, LeaseLost, OutcomeUnknown
+from distjob.placement import protocol as placement
 from distjob.protocol import lease
-from distjob.protocol.async_job import detach_job, update_job
-from distjob.protocol.effects import Commit, KeepAlive, Read, Wait
+from distjob.protocol.async_job import detach_job, set_progress, update_job
+from distjob.protocol.effects import Commit, KeepAlive, Read, ReadRange, Wait
+from distjob.protocol.retry import read_for_owner
 from distjob.protocol.state.session import RETRY_TTLS
+from distjob.protocol.status import status
 from distjob.rules.jobs import Job, mask_of
+from distjob.rules.ticket import Progress
 from distjob.store import Marked
 from support.state import KEY
 from support.stepping import BACKUP, DURABLE, TTL, step_of
@@ -134,3 +139,50 @@ def test_wait_for_the_replicas_delays_no_other_call_on_the_vm(store, a):
     ending.finish()
     narrowing.before(Read).finish()
     assert Job.QUERY not in store.record().async_.mask
+
+
+@pytest.mark.parametrize("first", ["cancelled", "retrying"])
+@pytest.mark.parametrize("jobs", [(), (Job.QUERY,)], ids=["same mask", "wider mask"])
+def test_repeated_allow_waits_for_the_replicas(a, first, jobs):
+    job = a.begin(BACKUP)
+    call = fail_replication(a.start(narrow, job), times=1)
+    if first == "cancelled":
+        call.cancel()
+    repeated = a.start(update_job, job, mask=mask_of(jobs))
+    assert repeated.before(Commit).effect.value.replicated
+    repeated.finish()
+    widening = a.start(update_job, job, mask=mask_of((*jobs, Job.SUSPEND)))
+    assert not widening.before(Commit).effect.value.replicated
+
+
+def test_retry_does_not_write_outdated_progress(store, a):
+    job = a.begin(BACKUP)
+    for done in 1, 2:  # the second value stays pending
+        a.run(set_progress, job, Progress(done, 3), timeout=1)
+    narrowing = fail_replication(a.start(narrow, job), times=1)
+    a.run(set_progress, job, Progress(3, 3), timeout=1)
+    narrowing.finish()
+    assert store.record().async_.progress.done == 3
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+@pytest.mark.parametrize("name", ["allow", "set_phase", "check"])
+def test_retries_end_at_the_time_limit_of_the_job(store, a, name, recovers):
+    job = a.begin(replace(BACKUP, hold=5))
+    before = store.record()
+    a.disconnect(key=KEY)
+    call = a.start(CALLS[name], job).before(Wait)
+    if recovers:
+        store.now = job.hold_until
+        a.reconnect()
+    call.raises(LeaseLost, "time limit")
+    assert store.now <= job.hold_until + 1
+    assert store.record() == before
+
+
+@pytest.mark.parametrize("read", [status, placement.read])
+def test_read_for_an_owner_outlasts_an_outage(a, read):
+    a.disconnect(Read | ReadRange)
+    call = keep_renewing(a.start(read_for_owner, "vm", read), TTL)
+    a.reconnect()
+    assert call.finish().vm == "vm"
