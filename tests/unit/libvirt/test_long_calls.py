@@ -18,6 +18,7 @@ from distjob import (
     NotOwner,
     OutcomeUnknown,
 )
+from distjob.placement import protocol as placement
 from distjob.rules.optional_formats.work_labels import has_call
 from support.libvirt_guest import (
     STRANDED,
@@ -424,6 +425,19 @@ def outage(monkeypatch):
         raise BackendUnavailable("the store does not respond")
 
     return lambda name: monkeypatch.setattr(AsyncJobLease, name, fail)
+
+
+@pytest.mark.usefixtures("guest")
+def test_migration_outlasts_an_outage_while_it_reads_its_placement(env, me, dom, monkeypatch):
+    def read(state, vm, read=placement.read):
+        if failures:
+            raise failures.pop()
+        return read(state, vm)
+
+    failures = [BackendUnavailable("no leader") for _ in range(2)]
+    monkeypatch.setattr(placement, "read", read)
+    me.do(dom.migrateToURI(TARGET_URI))
+    assert (failures, job_state(env)) == ([], "ended")
 
 
 def test_call_that_cannot_be_recorded_is_not_made(env, guest, outage):

@@ -155,6 +155,14 @@ def test_repeated_allow_waits_for_the_replicas(a, first, jobs):
     assert not widening.before(Commit).effect.value.replicated
 
 
+def test_allow_waits_for_replicas_that_may_have_the_mask_of_a_cancelled_call(a):
+    job = a.begin(BACKUP)
+    a.run(narrow, job)
+    a.start(update_job, job, mask=mask_of([Job.MODIFY])).after(Commit).cancel()
+    fail_replication(a.start(narrow, job), times=1).cancel()
+    assert a.start(narrow, job).before(Commit).effect.value.replicated
+
+
 def test_retry_does_not_write_outdated_progress(store, a):
     job = a.begin(BACKUP)
     for done in 1, 2:  # the second value stays pending
@@ -178,6 +186,13 @@ def test_retries_end_at_the_time_limit_of_the_job(store, a, name, recovers):
     call.raises(LeaseLost, "time limit")
     assert store.now <= job.hold_until + 1
     assert store.record() == before
+
+
+def test_search_for_an_unanswered_commit_ends_at_the_time_limit_of_the_job(store, a):
+    job = a.begin(replace(BACKUP, hold=5))
+    a.disconnect()
+    a.start(narrow, job).lose_reply().raises(LeaseLost, "time limit")
+    assert store.now <= job.hold_until + 1
 
 
 @pytest.mark.parametrize("read", [status, placement.read])
