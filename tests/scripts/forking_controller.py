@@ -25,7 +25,7 @@ import json
 import subprocess
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -117,6 +117,7 @@ def fork_during_requests():
             time.sleep(0)
 
     def work():
+        wait(readers, timeout=3)  # a reader that gives up must not close the parent's connection
         for _ in range(20):
             jobs.begin("child", "modify").end()
         assert count(hooks.StoreFailed) == 0, events

@@ -30,7 +30,7 @@ from kazoo.handlers.threading import KazooTimeoutError, SequentialThreadingHandl
 
 from distjob._util.clock import monotonic
 from distjob.backend._net.dialing import KEEPALIVE_OPTIONS, enable_keepalive
-from distjob.backend._net.inherited import halt_if_forked
+from distjob.backend._net.inherited import disconnect_in_children, halt_if_forked
 from distjob.backend._net.names import Answer, ClientResolver, addresses_of, as_host
 from distjob.backend._net.tls import Cause
 from distjob.backend._net.tls_setup import server_name
@@ -234,6 +234,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]
         # Renewals and kazoo's pings follow the TTL, so a long TTL leaves the connection idle.
         with contextlib.suppress(OSError):  # kazoo notices a broken socket at its first write
             enable_keepalive(sock, KEEPALIVE_OPTIONS)
+        disconnect_in_children(sock.fileno())  # a child's `abort` would end the parent's connection
         transport = self.transport = Transport(sock, started_at, self)
         if self._aborted:  # aborted while connecting
             transport.abort()
