@@ -46,7 +46,8 @@ def test_concurrent_commits_share_one_connection_and_start_no_thread(
                 for n in range(500)
             ]
             while any(not commit.done() for commit in commits):
-                await asyncio.sleep(0)
+                # A loop that never sleeps keeps the GIL from kazoo's thread (CPython issue 52194).
+                await asyncio.sleep(0.001)
                 max_threads = max(max_threads, threading.active_count())
                 # kazoo's `_pending` holds the requests that were sent and have no response yet.
                 pipelined = max(pipelined, len(kazoo_of(store)._pending))
