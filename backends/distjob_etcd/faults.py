@@ -140,7 +140,7 @@ class Failure(NamedTuple):
     permanent: bool = False
     """Whether connecting fails until the operator changes something."""
     was_accepted: bool = False
-    """Whether a server accepted the connection for which an unsent request has waited in vain."""
+    """For a request that timed out before it was sent: whether the server was connected."""
 
     @classmethod
     def from_status(cls, code: Code, text: str) -> Failure:
