@@ -14,6 +14,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from distjob._util.failures import MAX_TEXT, describe, is_failure, leaves
 from distjob._util.redact import HIDDEN
 from distjob._util.scrub import scrubbed, scrubbed_data
 from distjob.errors import BadRequest, JobFailed
@@ -46,8 +47,8 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
         if is_cancellation(error):
             return cls("timeout", "the handler has cancelled a step")
         text = _text_for(error)
-        if rules.is_failure(error):
-            first = rules.leaves(error)[0]
+        if is_failure(error):
+            first = leaves(error)[0]
             return cls("failed", text, _name_of(type(first)), _attributes_of(first))
         # A rollback that logs an attribute must not fail for the lack of it.
         attributes = vars(error).items()
@@ -86,8 +87,8 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def _text_for(error: BaseException) -> str:
-    described = rules.describe(error)
-    if rules.is_failure(error) or isinstance(error, TimeoutError):
+    described = describe(error)
+    if is_failure(error) or isinstance(error, TimeoutError):
         return described.partition(": ")[2]
     return f"a step has failed{rules.DETAILS}{described}"  # its text is not meant for customers
 
@@ -103,12 +104,12 @@ def _scrubbed_json(value: object) -> str:
 
 
 def _shortened_bytes(value: bytes) -> bytes:
-    return scrubbed(value[:_MAX_SCANNED].decode("latin-1")).encode("latin-1")[: rules.MAX_TEXT]
+    return scrubbed(value[:_MAX_SCANNED].decode("latin-1")).encode("latin-1")[:MAX_TEXT]
 
 
 def _shortened(value: object) -> object:
     if isinstance(value, str):
-        return scrubbed(value[:_MAX_SCANNED])[: rules.MAX_TEXT]
+        return scrubbed(value[:_MAX_SCANNED])[:MAX_TEXT]
     if _is_small_json(value):
         return value
     return [] if isinstance(value, list) else None  # `add_note` needs a list
@@ -121,12 +122,12 @@ def _arguments_of(error: BaseException) -> str:
     # JSON turns a tuple into a list, which would change the text.
     if _is_small_json(arguments) and json.loads(to_json(arguments)) == list(arguments):
         return _scrubbed_json(arguments)
-    return to_json([rules.describe(error).partition(": ")[2]])
+    return to_json([describe(error).partition(": ")[2]])
 
 
 def _is_small_json(value: object) -> bool:
     try:
-        return len(to_json(value)) <= rules.MAX_TEXT
+        return len(to_json(value)) <= MAX_TEXT
     except NOT_JSON:
         return False
 

@@ -10,8 +10,9 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from distjob._util.cached import cached_property
+from distjob._util.failures import causes, describe, is_failure, leaves
 from distjob.errors import BadRequest
-from distjob.worker import results, rules
+from distjob.worker import results
 from distjob.worker.failures import Failure
 from distjob.worker.results import Results
 from distjob.worker.stop import cause_of_timeout, follows_timeout, is_cancellation
@@ -243,9 +244,9 @@ class Replay:
             return error
         # Either a timeout has cancelled the step, or the error of another task in its group.
         if is_cancellation(error):
-            return error if all(map(follows_timeout, rules.leaves(handling))) else handling
+            return error if all(map(follows_timeout, leaves(handling))) else handling
         # The handler may have converted the step's error.
-        return handling if rules.is_failure(handling) else error
+        return handling if is_failure(handling) else error
 
     def note_final(self, error: BaseException) -> None:
         """Note that a cleanup follows ``error``, which no attempt will therefore retry."""
@@ -413,8 +414,8 @@ class Replay:
         """Return the steps whose errors have led to ``error``, in the order of their calls."""
         if error is None:
             return []
-        causes = list(rules.causes(error))
-        return [name for name, each in self.errors.items() if _is_among(each, causes)]
+        errors = list(causes(error))
+        return [name for name, each in self.errors.items() if _is_among(each, errors)]
 
     def failed_cleanups(self, error: BaseException | None) -> list[str]:
         """Return the cleanups through which the handler has ended with ``error``."""
@@ -426,8 +427,8 @@ class Replay:
 
     def broken_rollback(self, error: BaseException | None) -> str:
         """Return the cleanup after which the handler's own code has failed, if any."""
-        for each in () if error is None else rules.causes(error):
-            is_intended = rules.is_failure(each) or each.__suppress_context__  # raise ... from
+        for each in () if error is None else causes(error):
+            is_intended = is_failure(each) or each.__suppress_context__  # raise ... from
             if is_intended or each.__context__ is None or _is_among(each, self.errors.values()):
                 continue
             if isinstance(each, TimeoutError) and cause_of_timeout(each):  # from `asyncio.timeout`
@@ -439,15 +440,15 @@ class Replay:
 
     def step_without_rollback(self, error: BaseException) -> str:
         """Return the latest step that has ended, unless a cleanup has followed ``error``."""
-        causes = list(rules.causes(error))  # the rollback may end with another error
-        if any(_is_among(caller.handling, causes) for caller in self._reached.values()):
+        errors = list(causes(error))  # the rollback may end with another error
+        if any(_is_among(caller.handling, errors) for caller in self._reached.values()):
             return ""
         # A marked cleanup can run where it does not see the error, which is stored before it.
         last = next(reversed(self._reached.values()), None)
         if last and last.is_marked and self.is_stored(error):
             return ""
         # The `JobFailed` of a step is stored as its result, but that step has not done its work.
-        failed = self._failed_steps(error) if rules.is_failure(error) else []
+        failed = self._failed_steps(error) if is_failure(error) else []
         return next((name for name in reversed(self.stored.ended) if name not in failed), "")
 
     def failed_last_step(self, error: BaseException | None) -> list[str]:
@@ -482,7 +483,7 @@ class Replay:
         """Return the error of a step for the outcome, unless the abort request explains it."""
         for name in reversed(self._failed_steps(error)):
             if name not in self.stored.aborted:
-                return rules.describe(self.errors[name])
+                return describe(self.errors[name])
         return ""
 
 

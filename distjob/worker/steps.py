@@ -38,12 +38,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from distjob._util.failures import is_failure
 from distjob._util.labels import check_label
 from distjob.errors import BadRequest, JobEvicted, OutcomeUnknown
 from distjob.protocol.effects import Op
 from distjob.protocol.state import HeldJob
 from distjob.rules.ticket import AbortRequest
-from distjob.worker import results, rules
+from distjob.worker import results
 from distjob.worker.failures import Failure
 from distjob.worker.replay import Caller, Replay
 from distjob.worker.stop import is_cancellation
@@ -221,7 +222,7 @@ class Steps:
             if self._held.abort is not None:
                 self._note_error_after_abort(name, error)
             await work.after_error(error, name)
-            if not rules.is_failure(error) or work.may_continue(name):
+            if not is_failure(error) or work.may_continue(name):
                 raise
             return Failure.of(error), error
         return results.result_for(name, value, self.replay.room(name)), None

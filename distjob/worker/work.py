@@ -16,8 +16,8 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 from distjob._clients.owner import LongCall, Owner
+from distjob._util.failures import is_failure
 from distjob.rules.optional_formats.work_labels import has_call
-from distjob.worker import rules
 from distjob.worker.parts import Call
 from distjob.worker.stop import follows_timeout, is_cancellation
 
@@ -42,7 +42,7 @@ class Work(Owner):
         return bool(attempt.stop.was_interrupted() or attempt.deferred_for or self._lease.lost)
 
     def abandons_work(self, error: BaseException) -> bool:
-        return not self.is_handing_on and (rules.is_failure(error) or is_cancellation(error))
+        return not self.is_handing_on and (is_failure(error) or is_cancellation(error))
 
     def check_stop(self) -> None:
         self._lease._check_stop()  # noqa: SLF001
@@ -90,7 +90,7 @@ class Work(Owner):
         delegation, call = self._attempt.delegation, self._call_of(step)
         if call:
             await (call.abort() if self.abandons_work(error) else call.abort_if_interrupted())
-        if rules.is_failure(error):
+        if is_failure(error):
             await self._abort(delegation.unanswered(step))
         elif is_cancellation(error) and step is not None:
             # A delegated job cannot be repeated, and the cause may be an error that is retried.
