@@ -83,6 +83,8 @@ def status(
         for each in statuses:
             if name_of(each) not in busy:
                 print_note(f"{describe_subject(each)} is idle{location}{hint}")
+        if not shows_table(columns, header=not no_header):  # the default columns lack the reason
+            _print_interruptions(statuses)
         if any(map(_has_abandoned_job, statuses)):
             print_note(
                 "A job without an owner may have left its VM half changed, and its work may"
@@ -91,6 +93,14 @@ def status(
         for conflict in conflicts:
             print_message(conflict.message)
     exit_if_unreadable(statuses)
+
+
+def _print_interruptions(statuses: Sequence[VMStatus | ResourceStatus]) -> None:
+    for each in statuses:
+        for job in each.holders:
+            if job.interruption:
+                subject = describe_subject(each)
+                print_note(f"{subject}: {job.job} was interrupted: {job.interruption}")
 
 
 def _has_abandoned_job(status: VMStatus | ResourceStatus) -> bool:

@@ -39,6 +39,7 @@ from distjob.protocol.retry import (
 )
 from distjob.protocol.state import HOUSEKEEPING, ClientState, Session, Snapshot
 from distjob.protocol.state.locks import LockTimeout, LockToken
+from distjob.rules.async_job import note_cause
 from distjob.rules.eviction import clear
 from distjob.rules.keys import Key
 from distjob.rules.queue import Record
@@ -356,13 +357,16 @@ def no_edit(record: Record) -> tuple[Record, None]:
     return record, None
 
 
-def removal_edit(state: ClientState, ticket_id: str, *, detaches: bool) -> Edit[None]:
+def removal_edit(
+    state: ClientState, ticket_id: str, *, detaches: bool, cause: str | None
+) -> Edit[None]:
     """Return an edit that removes a ticket. With ``detaches``, its async job stays, unowned."""
 
     def edit(record: Record) -> tuple[Record, None]:
         wall = state.clock.wall()
         if detaches:
-            return record.abandon(ticket_id, wall=wall) or record, None
+            noted = note_cause(record, ticket_id, cause, wall=wall)
+            return noted.abandon(ticket_id, wall=wall) or record, None
         return clear(record, ticket_id, wall=wall), None
 
     return edit

@@ -78,7 +78,9 @@ def _withdraw(
         def free_slots(current: Record) -> Record:
             for _, holder in record.holders():
                 if (entry := abandoned.get(holder.ticket.id)) is not None:
-                    remove = removal_edit(state, holder.ticket.id, detaches=entry.detaches)
+                    remove = removal_edit(
+                        state, holder.ticket.id, detaches=entry.detaches, cause=entry.cause
+                    )
                     current, _ = remove(current)
             return current
 

@@ -15,10 +15,12 @@ from typing import Any
 
 import msgspec
 
+from distjob.rules.interruption import CLOSED, carried_over, seems_dead, with_cause
 from distjob.rules.jobs import Job, Mask
 from distjob.rules.labels import copy_labels
 from distjob.rules.optional_formats.work_labels import amend_phase
 from distjob.rules.ownerless import is_manual_hold, tickets_of, was_manual_hold
+from distjob.rules.queue import Record
 from distjob.rules.record import JobRecord
 from distjob.rules.ticket import AbortRequest, AsyncHolder, Progress, Ticket, Verdict, with_fields
 
@@ -68,6 +70,21 @@ def confirm(record: JobRecord, ticket_id: str) -> JobRecord:
     if running is None or running.outlives or not running.ticket.stays:
         return record
     return _replace_async(record, running, outlives=True)
+
+
+def note_cause(record: Record, ticket_id: str, cause: str | None, *, wall: float) -> Record:
+    """Store why the owner is about to give up its async job; see `with_cause`."""
+    if not isinstance(record, JobRecord) or (running := record.owned(ticket_id)) is None:
+        return record
+    return record.with_async_holder(running, with_cause(running, cause, wall))
+
+
+def note_close(record: Record, session: str, *, wall: float) -> Record:
+    """Store that the async job, if it is an orphan of ``session``, was left by a closed client."""
+    job = record.async_ if isinstance(record, JobRecord) else None
+    if job is None or job.ticket.session != session or not seems_dead(job, job.owner_gone):
+        return record
+    return record.with_async_holder(job, with_cause(job, CLOSED, wall))
 
 
 def find_async_job(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
@@ -121,7 +138,7 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy, more=more)
     earlier = [*_earlier_tickets(running), running.ticket.id]
     del earlier[1 : 1 - MAX_EARLIER_TICKETS]
-    more = with_fields(running.more, tickets=earlier)
+    more = with_fields(carried_over(running, ticket.id), tickets=earlier)
     if is_manual_hold(running) != was_manual_hold(running):
         more = with_fields(more, was_hold=is_manual_hold(running))
     # Token 0 marks a new grant: the version of the commit becomes its fencing token.

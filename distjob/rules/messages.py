@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from distjob.rules.interruption import interruption_of
 from distjob.rules.jobs import NESTED_PREFIX, Job, Slot
 from distjob.rules.optional_formats.operations import (
     acceptance_of,
@@ -31,6 +32,8 @@ HOLD_API_PREFIX = "held by "
 """The ``api`` of a manual hold is this prefix followed by the user's name."""
 MAX_NAMED_DELAYS = 3
 """A message names this many delays. The error's ``delays`` has more."""
+MAX_REASON = 200
+"""A message has this many characters of an interruption's reason. The job's status has them all."""
 
 
 def job_name(ticket: JobFields) -> str:
@@ -112,11 +115,17 @@ def describe_holder(slot: Slot, holder: Holder, wall: float) -> str:
             text += f", phase {shown(holder.phase)}"
         if holder.abort:
             text += f", asked to abort by {owner_name(holder.abort.by)}"
+        if interruption := interruption_of(holder, holder.owner_gone):
+            text += f", interrupted ({shown(_shortened(interruption.reason))})"
         if operation := operation_text(holder, wall):
             text += f", {operation}"
         elif holder.owner_gone:
             text += f", {holder.owner_gone}: adopt it, or check the VM and then discard it"
     return text
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= MAX_REASON else f"{text[: MAX_REASON - 3]}..."
 
 
 def owner_name(owner: Owner) -> str:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from distjob._util.keys import SWEEPER_NAME, VMS
 from distjob.rules import codec, messages
 from distjob.rules.async_job import progress_time, was_adopted
+from distjob.rules.interruption import interruption_of
 from distjob.rules.keys import Key, RecordKind
 from distjob.rules.optional_formats.operations import acceptance_of, reservation_of
 from distjob.rules.record import JobRecord
@@ -48,6 +49,7 @@ class _VMKind(RecordKind):
             adopted=was_adopted(holder, accepted.ticket if accepted else None),
             accepted=accepted,
             reservation=reservation,
+            interruption=interruption_of(holder, status.left),
             on_owner_loss=holder.ticket.on_owner_loss,
         )
 

@@ -16,6 +16,7 @@ from distjob._util.scrub import scrubbed
 from distjob.limits.announcements import PermitWaiter
 from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus
+from distjob.rules.interruption import Interruption
 from distjob.rules.jobs import Job, OnOwnerLoss, Slot
 from distjob.rules.optional_formats.operations import Acceptance, Reservation
 from distjob.rules.status import JobStatus, VMStatus
@@ -67,6 +68,9 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
     ] = False
     reservation: Annotated[
         Reservation | None, msgspec.Meta(description="Set for a job that an engine runs in steps.")
+    ] = None
+    interruption: Annotated[
+        Interruption | None, msgspec.Meta(description="Why an async job was left unfinished.")
     ] = None
     abort: AbortRequest | None
     on_owner_loss: OnOwnerLoss | None
@@ -173,6 +177,7 @@ def _job_data(job: JobStatus, place: int | None) -> JobData:
         accepted=job.accepted and _without_secrets(job.accepted),
         awaits_worker=job.awaits_worker,
         reservation=job.reservation,
+        interruption=job.interruption,
         abort=job.abort,
         on_owner_loss=job.on_owner_loss,
         left=job.left,

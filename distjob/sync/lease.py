@@ -168,9 +168,10 @@ class AsyncJobLease(Lease, BaseAsyncJobLease):
     them, other callers can begin the sync jobs that the mask allows.
 
     Leaving the block ends the job. But an exception detaches the job, so that the VM stays locked,
-    once the work has begun: a nested job has ended without an error, a phase was set, or the job
-    was adopted. SystemExit, KeyboardInterrupt, a cancellation, LeaseLost and errors of the store
-    detach it at any time. The options ``on_owner_loss`` and ``on_error`` override this rule.
+    once the work has begun: a nested job has ended without an error or with a timeout, a phase was
+    set, or the job was adopted. SystemExit, KeyboardInterrupt, a cancellation, LeaseLost and errors
+    of the store detach it at any time. The options ``on_owner_loss`` and ``on_error`` override this
+    rule. `JobStatus.interruption` then has the exception's type and text.
     """
 
     __slots__ = ()

@@ -9,7 +9,7 @@ import re
 import socket
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -433,6 +433,20 @@ def test_action_takes_the_ticket_from_accept(env: PageEnv, action: str) -> None:
     reply = env.server.request(f"/v1/{action}", {"vm": "a", **selection}, token=TOKEN)
     env.jobs.evict("a", [ticket])
     assert [job["accepted"]["ticket"] for job in reply.json["jobs"]] == [ticket]
+
+
+def test_interrupted_job_shows_its_errors_as_text(page, env) -> None:
+    with suppress(OSError), env.jobs.begin_async("a", "snapshot", on_error="detach"):
+        raise OSError("<b>full</b>")
+    with suppress(KeyError), env.jobs.adopt("a", "snapshot"):
+        raise KeyError
+    try:
+        until(lambda: "a" in names(page))
+        open_rows(page, "vm a")
+        expected = ["interrupted: OSError: <b>full</b>", "and again after its adoption: KeyError"]
+        until(lambda: texts(page, ".attempt") == expected)
+    finally:
+        env.jobs.discard("a")
 
 
 def test_accepted_jobs_show_their_state_and_a_given_up_one_is_retried(page, env) -> None:

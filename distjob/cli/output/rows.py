@@ -241,6 +241,7 @@ def _job_row(status: Status, job: JobStatus, *, lets_in: str = "", **more: str) 
         "amount": _format_amount(progress) + _format_age(job.progress_seconds) if progress else "",
         "percent": _format_percent(progress),
         "blockers": more.get("waits_for", ""),
+        "last_error": str(job.interruption or ""),
         **_accepted_values(job),
         **_reservation_values(job),
     }

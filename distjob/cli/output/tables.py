@@ -238,7 +238,8 @@ def _notes(row: Row, *, api: bool) -> Iterator[str]:
             yield f"{label}{text}"
     yield from _attempt(row)
     if row["last_error"] != "-":
-        yield f"last error: {row['last_error']}"
+        label = "interrupted" if row["accepted_ticket"] == "-" else "last error"
+        yield f"{label}: {row['last_error']}"
     if row["left"] == GIVEN_UP:
         yield given_up_remedy(row["vm"])
 

@@ -75,5 +75,6 @@ def _detach(vm: str, held: Held) -> None:
         " 'distjob libvirt sync' ends the job afterwards",
         vm,
     )
+    held.long._held.cause = "its owner has exited during the backup"  # noqa: SLF001
     with suppress(DistjobError):  # closing the client makes it an orphan too
         held.long.detach()

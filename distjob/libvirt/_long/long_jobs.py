@@ -23,6 +23,7 @@ from typing import Any
 import libvirt
 
 from distjob._clients.base import is_interruption
+from distjob._util.failures import describe
 from distjob.errors import (
     BackendUnavailable,
     DistjobError,
@@ -77,17 +78,18 @@ class LongJob:
         working after that, detach the job if it ``orphans``.
         """
         self._own = held = self._with_monitor(held)
-        self._orphans = orphans
+        self._orphans, failure = orphans, None
         try:
             async with self._finishing(held):
                 yield held
         except BaseException as error:
+            failure = describe(error)
             tracking.note_error(held, error)
             raise
         finally:
             monitor_of(held).close()
             if orphans:
-                await tracking.detach_if_unfinished(held)
+                await tracking.detach_if_unfinished(held, failure)
                 await tracking.discard_if_finished(self.settings.jobs, held)
 
     def enter(self, *, in_block: bool) -> None:
@@ -109,7 +111,7 @@ class LongJob:
         An exception does not abort work that another controller began: the job is detached again.
         """
         held, self._is_adopted = self._take_over(lease, wait), True
-        monitor, is_stopped = monitor_of(held), False
+        monitor, is_stopped, failure = monitor_of(held), False, None
         is_backup = proxy.runs_in_background(lease.kind)
         monitor.state.expect(Background.BACKUP if is_backup else Background.JOB)
         try:
@@ -118,7 +120,7 @@ class LongJob:
             async with _continued(held), self._finishing(held), self._polling(held):
                 yield held
         except BaseException as error:
-            is_stopped = is_interruption(error)
+            is_stopped, failure = is_interruption(error), describe(error)
             raise
         finally:
             try:
@@ -129,7 +131,7 @@ class LongJob:
                         await tracking.check_adopted(self.settings, held)
             finally:
                 monitor.close()
-                await tracking.detach_if_unfinished(held)
+                await tracking.detach_if_unfinished(held, failure)
 
     @asynccontextmanager
     async def borrowed(self, lease: LongLease, wait: float) -> AsyncIterator[LongHeld]:

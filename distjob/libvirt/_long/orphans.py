@@ -53,7 +53,7 @@ from distjob.rules.optional_formats.work_labels import (
     TARGET_ID,
     has_call,
     has_own_work,
-    is_tracked,
+    is_continued,
     own_labels,
 )
 from distjob.rules.status import JobStatus, VMStatus
@@ -103,7 +103,7 @@ async def reconcile_vm(
         job = (await result_of(settings.jobs.status(vm))).long
         if job is None or not conns or not _is_libvirt_orphan(vm, job):
             return True if job is None else None
-        is_kept = _is_continued(job) or has_own_work(job.kind, job.labels, job.phase)
+        is_kept = is_continued(job) or has_own_work(job.kind, job.labels, job.phase)
         if is_kept and not job.abort:
             return None  # there is nothing to end or to forward, so libvirt is not asked
         by_identity = await _by_identity(settings, conns)
@@ -145,7 +145,7 @@ def reconcile_host(settings: proxy.DomainSettings, conn: libvirt.virConnect) -> 
 def _daemons_of(status: VMStatus) -> set[str]:
     """Return the daemons that may be able to end an orphan of this VM without having its guest."""
     job = status.long
-    if job is None or not _is_libvirt_orphan(status.vm, job) or _is_continued(job):
+    if job is None or not _is_libvirt_orphan(status.vm, job) or is_continued(job):
         return set()
     labels = {**job.labels, **own_labels(job.labels)}
     return {labels[name] for name in (SOURCE_ID, TARGET_ID) if name in labels}
@@ -172,14 +172,6 @@ def _does_the_work(domain: native.Direct, job: JobStatus) -> bool:
     return expected is not None and operation_of(domain) == expected
 
 
-def _is_continued(job: JobStatus) -> bool:
-    """Return whether a program is meant to adopt the job and to end it."""
-    # A reconciliation that adopts a job records a call, so this one was adopted by a program.
-    was_handed_over = job.adopted and not has_call(job.labels)
-    is_marked = CONTINUED in job.labels or job.reservation is not None
-    return is_marked or was_handed_over or not is_tracked(job.labels)
-
-
 def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:
     """Return whether the job has no owner, and libvirt may be working for it."""
     try:
@@ -189,7 +181,9 @@ def _is_libvirt_orphan(vm: str, job: JobStatus) -> bool:
         return False
     if job.left is None or job.on_hold:
         return False
-    if job.left is Left.DETACHED and not has_call(job.labels):
+    # A job that was detached between calls is a program's, unless a time limit has taken it away.
+    is_abandoned = job.interruption is not None and not is_continued(job)
+    if job.left is Left.DETACHED and not (has_call(job.labels) or is_abandoned):
         return False
     if job.kind is AsyncJob.MAINTENANCE:
         return EXCLUSIVE in job.labels
@@ -221,7 +215,7 @@ async def _reconcile_one(
 ) -> Orphan:
     """End, update or keep an orphan, given the result of `_observe`."""
     source, labels = job.labels.get(SOURCE_ID), own_labels(job.labels)
-    if _is_continued(job):
+    if is_continued(job):
         if worker is not None and (CALL in labels or job.abort):
             await _update(settings, vm, job, {CONTINUED: "yes"} | labels, worker)
         is_block = labels.get(CONTINUED) == RERUN
@@ -262,6 +256,7 @@ async def _update(
     kind = cast("AsyncJob", job.kind)
     lease = await result_of(settings.jobs.adopt(vm, kind, ticket=job.ticket, api=job.api))
     try:
+        lease._held.cause = None  # noqa: SLF001  the job keeps its interruption
         await record(lease, labels)
         held = Held(lease=lease, long=lease, newest=lease)
         admit = partial(proxy.admit, settings, vm, held)

@@ -304,8 +304,11 @@ def note_error(held: LongHeld, error: BaseException) -> None:
         monitor_of(held).state.doubt()
 
 
-async def detach_if_unfinished(held: LongHeld) -> None:
-    """Detach the async job if libvirt may still be working, so that it is not ended."""
+async def detach_if_unfinished(held: LongHeld, failure: str | None) -> None:
+    """Detach the async job if libvirt may still be working, so that it is not ended.
+
+    ``failure`` describes the exception that leaves the call or the block, if there is one.
+    """
     lease, monitor = held.long, monitor_of(held)
     if lease.ended or lease.lost or not monitor.state.may_be_working:
         return
@@ -326,6 +329,7 @@ async def detach_if_unfinished(held: LongHeld) -> None:
         lease.job,
         ender,
     )
+    lease._held.cause = failure or "its owner has left while libvirt was working"  # noqa: SLF001
     # If the store does not respond, the client detaches the job later, or it becomes an orphan.
     try:
         if CALL not in own:

@@ -28,6 +28,8 @@ class PendingCleanup(NamedTuple):
     """Detach the ticket's async job instead of ending it, for example after a failed adoption."""
     may_orphan: bool
     """The ticket's async job becomes an orphan if the session ends first."""
+    cause: str | None = None
+    """What the detach stores; see `HeldJob.cause`."""
     on_removed: Callable[[], None] | None = None
     """See `Cleanup.after_removal`."""
 
@@ -70,13 +72,15 @@ class Cleanup:
         """Return whether a begin call owns the ticket, or its removal is already scheduled."""
         return (key, ticket_id) in self.in_flight or (key, ticket_id) in self.pending
 
-    def schedule(self, key: Key, ticket_id: str, *, detaches: bool, may_orphan: bool) -> None:
+    def schedule(
+        self, key: Key, ticket_id: str, *, detaches: bool, may_orphan: bool, cause: str | None
+    ) -> None:
         """Schedule the removal of a ticket and wake the loop; see `PendingCleanup`."""
         self._tickets.setdefault(key, {})[ticket_id] = None
-        earlier = self.pending.get((key, ticket_id))
-        self.pending[key, ticket_id] = PendingCleanup(
-            0.0, detaches, may_orphan and not detaches, earlier.on_removed if earlier else None
-        )
+        entry = PendingCleanup(0.0, detaches, may_orphan and not detaches, cause)
+        if earlier := self.pending.get((key, ticket_id)):
+            entry = entry._replace(cause=cause or earlier.cause, on_removed=earlier.on_removed)
+        self.pending[key, ticket_id] = entry
         self.housekeeping_wakeup.set()
 
     def after_removal(self, key: Key, ticket_id: str, callback: Callable[[], None]) -> None:

@@ -119,7 +119,7 @@ class Holdings:
         """Report the loss of a job to its callbacks, its watchers and the hooks, at most once."""
         if held.loss_cause is not None:
             return
-        held.loss_cause = cause
+        held.loss_cause, held.cause = cause, held.cause or reason
         self._outbox.add_callbacks(held.loss_callbacks)
         held.loss_callbacks = ()
         held.wake_watchers()

@@ -19,6 +19,8 @@ from distjob.rules.ticket import AsyncHolder
 if TYPE_CHECKING:
     import msgspec
 
+    from distjob.rules.status import JobStatus
+
 CALL = "call"
 """The label for the libvirt call in progress. A job detached without it is meant for adoption."""
 SOURCE, TARGET = "source", "target"
@@ -163,6 +165,14 @@ def has_own_work(kind: AsyncJob | None, labels: Mapping[str, str], phase: str) -
     An example is the copy of a disk, on which the guest must not start.
     """
     return kind is AsyncJob.MAINTENANCE or bool(callers_phase(labels, phase))
+
+
+def is_continued(job: JobStatus) -> bool:
+    """Return whether a program is meant to end the job, so that no reconciliation may do that."""
+    # A reconciliation that adopts a job records a call, so this one was adopted by a program.
+    was_handed_over = job.adopted and not has_call(job.labels)
+    is_marked = CONTINUED in job.labels or job.reservation is not None
+    return is_marked or was_handed_over or not is_tracked(job.labels)
 
 
 def _is_own(labels: Mapping[str, str], key: str) -> bool:

@@ -43,6 +43,7 @@ function holder(vm, job) {
     permitVms(job),
     hosts(job),
     job.reservation && reservation(job),
+    ...interruption(job),
     job.phase && element("p", {}, job.on_hold ? job.phase : `phase ${job.phase}`),
     job.progress && progress(job, vm.problem?.state === "stalled"),
     ...attempt(job, job.slot === "async" && vm.waiters.find((other) => other.adding)),
@@ -95,6 +96,11 @@ const hosts = (job) => hostsText(job) && element("p", { class: "hosts" }, hostsT
 function reservation({ left, reservation: { step, left_at: leftAt } }) {
   if (!left) return element("p", { class: "step" }, step == null ? "reserved" : `reserved, in step ${step}`);
   return element("p", { class: "step" }, `reserved, ${step == null ? "before its first step" : `after step ${step}`}, without an owner for `, ageElement(leftAt));
+}
+
+function interruption(job) {
+  const line = (label, text) => text && element("p", { class: "attempt" }, label, element("bdi", {}, text));
+  return [line("interrupted: ", job.interruption?.reason), line("and again after its adoption: ", job.interruption?.repair_error)];
 }
 
 function progress(job, isStalled) {

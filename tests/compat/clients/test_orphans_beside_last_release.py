@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import distjob
 from compat.clients.support import on_each_store
+from distjob.rules.interruption import DEAD_OWNER
 
 
 @on_each_store
@@ -50,3 +51,23 @@ def test_jobs_of_the_release_are_adopted_and_outlive_their_adopter(settings, old
             jobs.adopt(vm, "backup").end()
         assert not jobs.list()
     """)
+
+
+@on_each_store
+def test_release_preserves_the_cause_until_it_adopts_the_job(settings, old):
+    with distjob.connect(settings) as jobs:
+        for vm in ("queried", "handed-over", "closed"):
+            with suppress(OSError), jobs.begin_async(vm, "snapshot", on_error="detach"):
+                raise OSError("the pool is full")
+    old("""
+        jobs.begin("queried", "query").end()
+        jobs.adopt("handed-over", "snapshot").detach()
+        unfinished = jobs.adopt("closed", "snapshot")
+    """)
+    with distjob.connect(settings) as jobs:
+        causes = {vm.vm: vm.long.interruption and str(vm.long.interruption) for vm in jobs.list()}
+    assert causes == {
+        "queried": "OSError: the pool is full",
+        "handed-over": None,
+        "closed": DEAD_OWNER,
+    }

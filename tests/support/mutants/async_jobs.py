@@ -134,8 +134,8 @@ def never_adopted(patch: Mutation) -> None:
 def cancelled_adoptions_end_the_job(patch: Mutation) -> None:
     original = update.removal_edit
 
-    def removal_edit(state, ticket_id, *, detaches):
-        return original(state, ticket_id, detaches=False)
+    def removal_edit(state, ticket_id, *, detaches, cause):
+        return original(state, ticket_id, detaches=False, cause=cause)
 
     patch.replace(original, removal_edit)
 

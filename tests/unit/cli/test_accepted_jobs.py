@@ -99,6 +99,14 @@ def test_evict_follows_an_adoption_only_with_the_ticket_from_accept(client, monk
     assert (result.exit_code, result.stderr, client.status("vm").idle) == (0, "", True)
 
 
+def test_tables_show_why_an_ordinary_job_was_interrupted(client):
+    with pytest.raises(KeyError), client.begin_async("vm", "snapshot", on_error="detach"):
+        raise KeyError("vda")
+    rows = job_rows(client.list())
+    assert "interrupted: KeyError: 'vda'" in render(JobTable(rows))
+    assert "KeyError" in render(JobList(rows))
+
+
 def test_errors_and_tables_name_the_blocking_job(client):
     worker.accept(client, "vm", "maintenance", name="resize", api="POST")
     with pytest.raises(distjob.JobTimeout, match=r"nightly .* named 'resize'.* for a worker$"):

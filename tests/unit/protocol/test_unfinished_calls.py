@@ -21,6 +21,7 @@ from distjob.protocol.effects import (
 )
 from distjob.protocol.housekeeping import housekeeping_loop
 from distjob.protocol.status import status
+from distjob.rules.interruption import interruption_of
 from support.state import KEY, vm_key
 from support.stepping import (
     ADOPT,
@@ -242,3 +243,35 @@ def test_read_is_repeated_if_another_commit_becomes_in_doubt_meanwhile(store, a)
 def test_close_settles_a_commit_in_doubt_for_a_record_that_is_not_cached(a, b):
     a.start(admin.evict, "vm", [b.begin().ticket.id]).before(Commit).cancel()
     assert isinstance(a.closing().effect, Settle)
+
+
+def interruption_in(store):
+    job = store.record().async_
+    return interruption_of(job, job.owner_gone)
+
+
+@pytest.mark.parametrize("then", ["housekeeping", "close"])
+def test_cause_survives_a_detach_that_is_cut_short(store, a, then):
+    job = a.begin(DURABLE)
+    job.cause = "OSError: the pool is full"
+    a.start(detach_job, job).before(Commit).cancel()
+    a.housekeep() if then == "housekeeping" else a.closing().finish()
+    assert interruption_in(store).reason == job.cause
+
+
+def test_cancelled_adoption_keeps_the_cause(store, a, b):
+    job = a.begin(DURABLE)
+    job.cause = "OSError: the pool is full"
+    a.detach(job)
+    b.request(ADOPT).after(Commit).cancel()
+    b.housekeep()
+    assert store.holders() == ["detached"]
+    assert str(interruption_in(store)) == job.cause
+
+
+def test_time_limit_is_the_cause_of_its_detach(store, a):
+    job = a.begin(DURABLE)
+    a.state.holdings.set_hold_limit(job, a.state.clock.monotonic() - TTL)
+    lease.expire_hold_limits(a.state)
+    a.housekeep()
+    assert interruption_in(store).reason == "the job reached its hold limit"
