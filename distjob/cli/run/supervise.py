@@ -66,6 +66,8 @@ class Outcome(NamedTuple):
     """The command was stopped because it reached the limit of ``--hold``."""
     aborted: bool = False
     """The command was stopped because of a request to abort the job."""
+    signalled: bool = False
+    """A signal, such as SIGTERM or that of Ctrl-C, has asked the command to stop."""
     background_stopped: bool = False
     """The command's background processes were stopped after a signal."""
     unfinished: bool = False
@@ -221,7 +223,7 @@ class _Supervision:
                 self.outcome = self.outcome._replace(exec_errno=number)
             case "late":
                 self.outcome = self.outcome._replace(not_started=True)
-            case "overdue" | "unfinished":
+            case "overdue" | "unfinished" | "signalled":
                 self.outcome = self.outcome._replace(**{kind: True})
             case "hold":
                 self.outcome = self.outcome._replace(timed_out=True)

@@ -13,7 +13,7 @@ The parent and the watchdog exchange messages of the form ``KIND NUMBER`` over a
 sends ``deadline``, ``signal``, ``resume`` and ``abort``. The watchdog reports why the command did
 not start (``late``, ``failed``), why it is being stopped (``lease``, ``hold``, ``abort``, or
 ``left`` for leftover background processes), that background processes remain (``waiting``), and how
-it ended (``overdue``, ``exited``).
+it ended (``signalled``, ``overdue``, ``exited``).
 
 A *broadcast* is a signal that was sent to every process, as systemd does to stop a unit. The
 command has received it too, so the parent's copy is not forwarded. `Witness` detects broadcasts.
@@ -118,14 +118,16 @@ class Witness:
         self.pid = 0
         """The id of the process, or 0 if there is none."""
 
-    def start(self) -> None:
-        """Fork the process."""
+    def start(self, group: int = 0) -> None:
+        """Fork the process, and move it to the process group ``group`` if that is given."""
         parent = os.getpid()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         with suppress(OSError):  # at the limit of processes, every signal is forwarded
             self.pid = os.fork()
             if self.pid == 0:
                 self._idle(parent)
+            if group:
+                os.setpgid(self.pid, group)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def _idle(self, parent: int) -> NoReturn:
@@ -152,23 +154,28 @@ class Witness:
             os.waitpid(self.pid, 0)
             self.pid = 0
 
-    def take_signals(self) -> list[int]:
-        """Return the signals that the process has received since the last call."""
+    def signals(self) -> list[int]:
+        """Return the signals that the process has received."""
         status = Path(f"/proc/{self.pid}/status").read_bytes() if self.pid else b""
         pending = re.search(rb"ShdPnd:\s*(\w+)", status)
         mask = int(pending[1], 16) if pending else 0
-        numbers = [int(number) for number in _SURVIVED_SIGNALS if mask >> (number - 1) & 1]
-        if numbers:  # only a new process has no pending signals
+        return [int(number) for number in _SURVIVED_SIGNALS if mask >> (number - 1) & 1]
+
+    def take_signals(self) -> list[int]:
+        """Return the signals that the process has received since the last call."""
+        if numbers := self.signals():  # only a new process has no pending signals
             self.stop()
             self.start()
         return numbers
 
 
 _witness = Witness()
+_terminal_witness = Witness()
+"""Joins the command's process group when that has the terminal. No other group sees Ctrl-C then."""
 
 
 def descendants() -> list[int]:
-    """Return the ids of all processes that descend from this one, except for the witness."""
+    """Return the ids of all processes that descend from this one, except for the witnesses."""
     children: dict[int, list[int]] = {}
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit():
@@ -179,7 +186,7 @@ def descendants() -> list[int]:
     pids = [os.getpid()]
     for pid in pids:
         pids += children.get(pid, [])
-    return [pid for pid in pids[1:] if pid != _witness.pid]
+    return [pid for pid in pids[1:] if pid not in (_witness.pid, _terminal_witness.pid)]
 
 
 def signal_descendants(number: int, skip: Container[int] = ()) -> int:
@@ -232,6 +239,8 @@ class Watchdog:
         """The command has exited before any stop, and has left work to background processes."""
         self.interrupted = False
         """Whether the parent has forwarded a signal that requests termination."""
+        self.was_signalled = False
+        """Whether a signal that requests termination has come before the command's exit."""
         self.to_forward: list[tuple[float, int]] = []
         """The signals from the parent, each with the time at which it is due, oldest first."""
         self.broadcast_at: dict[int, float] = {}
@@ -273,9 +282,12 @@ class Watchdog:
         _witness.start()  # before the command, so that a broadcast reaches the witness first
         if self.start(command):
             _witness.take_signals()  # an earlier broadcast has not reached the command
+            self.watch_terminal()
             self.watch()
         _witness.stop()
         if self.status is not None:
+            if self.was_signalled:
+                self.report("signalled", 0)
             if self.reasons and now() >= self.deadline:
                 self.report("overdue", 0)
             self.report("exited", self.status)
@@ -442,8 +454,15 @@ class Watchdog:
                     self.handle_stopped(pid, os.WSTOPSIG(status))
                 elif pid == _witness.pid:
                     _witness.pid = 0
+                elif pid == _terminal_witness.pid:
+                    _terminal_witness.pid = 0
                 elif pid == self.child:
                     self.status = status
+                    seen = {*self.broadcast_at, *_witness.signals(), *_terminal_witness.signals()}
+                    self.was_signalled = self.interrupted or not seen.isdisjoint(
+                        _TERMINATING_SIGNALS
+                    )
+                    _terminal_witness.stop()
                     self.report_at = now() + _REPORT_DELAY
                     self.give_back_terminal()  # from now on, Ctrl-C must reach the parent
         return False
@@ -462,7 +481,13 @@ class Watchdog:
     def resume(self) -> None:
         """Give the command the terminal and continue it, if the parent is in the foreground."""
         if self.status is None and self.take_terminal(self.child):
+            self.watch_terminal()
             self.signal_group(signal.SIGCONT)
+
+    def watch_terminal(self) -> None:
+        """Start to notice Ctrl-C, if the command has the terminal."""
+        if self.has_terminal and not _terminal_witness.pid:
+            _terminal_witness.start(self.child)
 
     def signal_group(self, number: int) -> None:
         """Send a signal to the command's process group while the command is running."""
