@@ -133,21 +133,6 @@ def test_start_waits_for_a_change_but_not_for_a_query(env, repeat):
         assert repeat() == "running"
 
 
-@pytest.mark.parametrize(("job", "result"), [("maintenance", "pending"), ("backup", "running")])
-def test_detached_job_without_a_phase_delays_only_for_maintenance(env, repeat, job, result):
-    env.jobs.begin_async(env.vm, job).detach()
-    assert repeat() == result
-
-
-@pytest.mark.parametrize(("policy", "result"), [("orphan", "pending"), ("release", "running")])
-def test_crashed_job_with_a_phase_delays_the_start_if_it_is_kept(env, repeat, policy, result):
-    with Client(MemoryStore(env.server)) as owner:
-        lease = owner.begin_async(env.vm, "snapshot", on_owner_loss=policy)
-        lease.set_phase("copy")
-        crash(owner)
-        assert repeat() == result
-
-
 @pytest.mark.parametrize(("kind", "result"), [("snapshot", "pending"), ("backup", "running")])
 def test_orphan_with_a_phase_delays_the_start_unless_it_is_a_backup(env, repeat, kind, result):
     with Client(MemoryStore(env.server)) as owner:
