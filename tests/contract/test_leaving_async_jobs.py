@@ -1,18 +1,20 @@
 """The VM of an async job is free afterwards if, and only if, there is nothing to repair.
 
 The cases are generated: each way of leaving the job, at each point of its work, for each entry
-point and each option. tests/fault/cli/test_leaving_run.py has those of the command.
+point and each option. tests/support/situations.py has the expected results.
 """
 
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import threading
 from contextlib import closing, suppress
 
 import pytest
 
 from distjob import BackendUnavailable, BadRequest, Client, DistjobError, JobCancelled, JobTimeout
+from support.situations import S, Situation, assert_result, keeps_vm
 from support.wait import until
 from tools.replay import EVENT_TIMEOUT
 
@@ -100,24 +102,59 @@ def change_interrupted(job, other):
         raise BackendUnavailable("no connection")
 
 
+def other_vm_busy(job, other):
+    busy = f"busy-{job.vm}"
+    with other.begin(busy, "modify"), pytest.raises(JobTimeout), job.nested():
+        other.begin(busy, "modify", wait=0.01)
+
+
+def change_timed_out(job, other):
+    with suppress(TimeoutError), job.nested():
+        raise TimeoutError
+
+
+def command_timed_out(job, other):
+    with suppress(subprocess.TimeoutExpired), job.nested():
+        subprocess.run(["sleep", "60"], timeout=0, check=False)
+
+
+def request_timed_out(job, other):
+    with suppress(Refused), job.nested():
+        try:
+            raise TimeoutError
+        except TimeoutError:
+            raise Refused from None  # as an HTTP client does
+
+
+def one_of_two_changes_timed_out(job, other):
+    with suppress(ExceptionGroup), job.nested():
+        raise ExceptionGroup("two tasks", [Refused(), TimeoutError()])
+
+
 def phase_set(job, other):
     job.set_phase("copy")
 
 
-HAS_BEGUN = {
-    nothing: False,
-    progress_and_labels: False,
-    invalid_phase: False,
-    nested_job_timed_out: False,
-    change_refused: False,
-    change_made: True,
-    change_made_without_a_block: True,
-    change_made_and_next_refused: True,
-    change_interrupted: True,
-    phase_set: True,
+POINTS = {
+    nothing: S.FAILS_BEFORE_ITS_WORK,
+    progress_and_labels: S.FAILS_BEFORE_ITS_WORK,
+    invalid_phase: S.FAILS_BEFORE_ITS_WORK,
+    nested_job_timed_out: S.FAILS_BEFORE_ITS_WORK,
+    change_refused: S.FIRST_CHANGE_IS_REFUSED,
+    other_vm_busy: S.FIRST_CHANGE_IS_REFUSED,
+    change_timed_out: S.FIRST_CHANGE_TIMES_OUT,
+    command_timed_out: S.FIRST_CHANGE_TIMES_OUT,
+    request_timed_out: S.FIRST_CHANGE_TIMES_OUT,
+    one_of_two_changes_timed_out: S.FIRST_CHANGE_TIMES_OUT,
+    change_made: S.FAILS_AFTER_A_CHANGE,
+    change_made_without_a_block: S.FAILS_AFTER_A_CHANGE,
+    change_made_and_next_refused: S.FAILS_AFTER_A_CHANGE,
+    change_interrupted: S.FAILS_AFTER_A_CHANGE,
+    phase_set: S.FAILS_AFTER_A_CHANGE,
 }
+"""The situation after an ordinary exception at each point."""
 
-# -- ways of leaving, and the result ---------------------------------------------------------------
+# -- ways of leaving -------------------------------------------------------------------------------
 
 ERRORS = {
     "exception": Refused(),
@@ -133,21 +170,22 @@ OPTIONS = {
     "end": {"on_error": "end"},
     "detach": {"on_error": "detach"},
 }
-FREE, LOCKED, BEGUN = "free", "locked", "locked if the work has begun"
-# fmt: off
-RESULTS = {
-    #                         default release end     detach
-    "block ends":            (FREE,   FREE,   FREE,   FREE),
-    "exception after end()": (FREE,   FREE,   FREE,   FREE),
-    "exception":             (BEGUN,  FREE,   FREE,   LOCKED),
-    "Ctrl-C":                (LOCKED, FREE,   LOCKED, LOCKED),
-    "exit":                  (LOCKED, FREE,   LOCKED, LOCKED),
-    "cancellation":          (LOCKED, FREE,   LOCKED, LOCKED),
-    "outage":                (LOCKED, FREE,   LOCKED, LOCKED),
-    "client closes":         (LOCKED, FREE,   LOCKED, LOCKED),
-    "session ends":          (LOCKED, FREE,   LOCKED, LOCKED),
+WAYS = {
+    "block ends": S.SUCCEEDS,
+    "exception after end()": S.SUCCEEDS,
+    "exception": None,  # see `POINTS`
+    "Ctrl-C": S.IS_STOPPED,
+    "exit": S.IS_STOPPED,
+    "cancellation": S.IS_STOPPED,
+    "outage": S.STORE_FAILS,
+    "client closes": S.CLIENT_IS_CLOSED,
+    "session ends": S.OWNER_DIES,
 }
-# fmt: on
+
+
+def test_each_situation_has_a_case():
+    in_own_test = S.REACHES_ITS_TIME_LIMIT
+    assert {*POINTS.values(), *WAYS.values(), in_own_test} >= set(Situation)
 
 
 def leave(way, block, job):
@@ -171,21 +209,23 @@ def is_free(jobs, vm):
 def run_cases(clients, store, entry, option):
     """Assert the result of each way of leaving, at each point of the work."""
     other = clients("other", ttl=TTL)
-    for way, results in RESULTS.items():
-        result = results[list(OPTIONS).index(option)]
+    for way, situation in WAYS.items():
         owner, expected, blocks = clients("owner", ttl=TTL), {}, []
-        for point, has_begun in HAS_BEGUN.items():
+        for point, after_error in POINTS.items():
             vm = f"{way}/{point.__name__}"
             block, job = entry(owner, vm, **OPTIONS[option])
             blocks.append(block)  # so that the garbage collector ends no job
             point(job, other)
             leave(way, block, job)
-            expected[vm] = result == FREE or (result == BEGUN and not has_begun and entry != adopt)
+            failure = S.FAILS_AFTER_A_CHANGE if entry is adopt else after_error
+            expected[vm] = not keeps_vm(situation or failure, option)
         if way == "client closes":
             owner.close()
         elif way == "session ends":
             store.close_session(owner._state.session.id)
 
+        for vm, free in expected.items():
+            assert_result(other, vm, is_kept=not free)
         assert {vm: is_free(other, vm) for vm in expected} == expected
         assert all(is_free(other, f"beside-{vm}") for vm in expected)
         for vm in (vm for vm, free in expected.items() if not free):
@@ -224,6 +264,7 @@ def test_time_limit_keeps_the_vm(clients, entry):
     _block, job = entry(owner, "vm", hold=0.1)
     until(lambda: job.lost)
     owner.close()
+    assert_result(other, "vm", is_kept=keeps_vm(S.REACHES_ITS_TIME_LIMIT))
     assert not is_free(other, "vm")
 
 

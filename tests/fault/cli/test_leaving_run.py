@@ -1,15 +1,17 @@
-"""`distjob run --async` frees its VMs if, and only if, the command has exited by itself.
+"""Whether `distjob run --async` frees its VMs, after each way in which the command can end.
 
-The cases are generated. tests/contract/test_leaving_async_jobs.py has those of the library.
+The cases are generated. tests/support/situations.py has the expected results.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
 import signal
 import subprocess
+from pathlib import Path
 from typing import NamedTuple
 
 import pytest
@@ -17,41 +19,48 @@ import pytest
 from distjob.placement.host import Host
 from support.cli import invoke
 from support.run_command import DISTJOB, RunHarness, wait_for_exit
+from support.situations import S, Situation, assert_result, keeps_vm
 
 WORKS = "echo started; exec sleep 60"
-HANDLES_SIGTERM = "trap 'exit 143' TERM; sleep 60 & echo started; wait"
+HANDLES_SIGTERM = "trap 'exit {}' TERM; sleep 60 & echo started; wait"
+WAITS_FOR = "trap 'exit {code}' {signal}; echo started; while :; do sleep 0.01; done"
 OUTLASTS_THE_SCRIPT = f"(while kill -0 $$ 2> /dev/null; do sleep 0.01; done; {WORKS}) &"
 OPTIONS = {
     "default": (),
-    "orphan": ("--on-owner-loss", "orphan"),
+    "detach": ("--on-owner-loss", "orphan"),
     "release": ("--on-owner-loss", "release"),
 }
 
 
 class Way(NamedTuple):
+    situation: Situation
     script: str
-    stop: str | None
+    stop: str | None = None
     """What happens to the script after its first line of output."""
-    keeps: tuple[str, ...]
-    """The `OPTIONS` with which the VMs stay locked."""
 
 
-NEVER, ON_REQUEST, BY_DEFAULT = (), ("orphan",), ("default", "orphan")
 WAYS = {
-    "succeeds": Way("true", None, NEVER),
-    "fails": Way("exit 1", None, ON_REQUEST),
-    "exits with 70": Way("exit 70", None, ON_REQUEST),
-    "exits with 137": Way("exit 137", None, ON_REQUEST),
-    "exits with 255": Way("exit 255", None, ON_REQUEST),
-    "handles SIGTERM": Way(HANDLES_SIGTERM, "SIGTERM", ON_REQUEST),
-    "handles an abort": Way(HANDLES_SIGTERM, "abort", ON_REQUEST),
-    "is killed": Way("kill -KILL $$", None, BY_DEFAULT),
-    "dies of SIGTERM": Way(WORKS, "SIGTERM", BY_DEFAULT),
-    "dies of an abort": Way(WORKS, "abort", BY_DEFAULT),
-    "dies of the time limit": Way("exec sleep 60", "hold", BY_DEFAULT),
-    "loses its watchdog": Way("kill -KILL $PPID; sleep 60", None, BY_DEFAULT),
-    "loses distjob run": Way(WORKS, "SIGKILL", BY_DEFAULT),
-    "has its background work stopped": Way(OUTLASTS_THE_SCRIPT, "abort", BY_DEFAULT),
+    "succeeds": Way(S.SUCCEEDS, "true"),
+    "finishes after SIGTERM": Way(S.SUCCEEDS, WAITS_FOR.format(signal="TERM", code=0), "SIGTERM"),
+    "fails": Way(S.FAILS_BEFORE_ITS_WORK, "exit 1"),
+    "exits with 70": Way(S.FIRST_CHANGE_IS_REFUSED, "exit 70"),
+    "exits with 124": Way(S.FIRST_CHANGE_TIMES_OUT, "timeout 0.01 sleep 60"),
+    "exits with 137": Way(S.FAILS_AFTER_A_CHANGE, "exit 137"),
+    "exits with 255": Way(S.FAILS_AFTER_A_CHANGE, "exit 255"),
+    "fails after SIGUSR1": Way(
+        S.FAILS_AFTER_A_CHANGE, WAITS_FOR.format(signal="USR1", code=1), "SIGUSR1"
+    ),
+    "handles SIGTERM": Way(S.IS_STOPPED, HANDLES_SIGTERM.format(1), "SIGTERM"),
+    "handles an abort": Way(S.IS_STOPPED, HANDLES_SIGTERM.format(143), "abort"),
+    "dies of SIGTERM": Way(S.IS_STOPPED, WORKS, "SIGTERM"),
+    "dies of an abort": Way(S.IS_STOPPED, WORKS, "abort"),
+    "has its background work stopped": Way(S.IS_STOPPED, OUTLASTS_THE_SCRIPT, "abort"),
+    "handles the time limit": Way(S.REACHES_ITS_TIME_LIMIT, HANDLES_SIGTERM.format(1), "hold"),
+    "dies of the time limit": Way(S.REACHES_ITS_TIME_LIMIT, "exec sleep 60", "hold"),
+    "loses its session": Way(S.STORE_FAILS, HANDLES_SIGTERM.format(0), "end of the session"),
+    "is killed": Way(S.OWNER_DIES, "kill -KILL $$"),
+    "loses its watchdog": Way(S.OWNER_DIES, "kill -KILL $PPID; sleep 60"),
+    "loses distjob run": Way(S.OWNER_DIES, WORKS, "SIGKILL"),
 }
 UUID = "11111111-1111-1111-1111-111111111111"
 
@@ -101,24 +110,34 @@ def stop(harness: RunHarness, process: subprocess.Popen[str], how: str | None) -
     if how == "abort":
         with harness.client() as jobs:
             jobs.abort("vm")
+    elif how == "end of the session":
+        with harness.client() as jobs:
+            jobs._store.close_session(jobs.status("vm").long.session)
     else:
         os.kill(process.pid, getattr(signal, how))
 
 
+def test_each_situation_has_a_case():
+    only_in_a_program = S.CLIENT_IS_CLOSED
+    assert {only_in_a_program, *(way.situation for way in WAYS.values())} == set(Situation)
+
+
 @pytest.mark.parametrize(("way", "option", "subject"), CASES)
-def test_vms_stay_locked_only_if_the_command_was_cut_short(harness, way, option, subject):
+def test_vms_stay_locked_only_if_they_may_be_half_changed(harness, way, option, subject):
     with harness.client() as jobs:
         Host(jobs, "host-a").start(UUID, "vm")
-    hold = ("--hold", "0.1") if way.stop == "hold" else ()
+    hold = ("--hold", "1") if way.stop == "hold" else ()
     options = (*subject.arguments, "--async", "maintenance", *OPTIONS[option], *hold)
     process = harness.run("sh", "-c", way.script, options=options)
     stop(harness, process, way.stop)
     _, _, errors = wait_for_exit(process)
 
-    stays = option in way.keeps
+    stays = keeps_vm(way.situation, option, "run")
     with harness.client() as jobs:
         harness.until(lambda: not any(job.alive and not job.left for job in holders(jobs)))
         assert sorted(orphan.vm for orphan in jobs.orphans()) == (subject.jobs if stays else [])
+        for vm in subject.jobs:
+            assert_result(jobs, vm, is_kept=stays)
         if way.stop == "SIGKILL":
             return
         advice = re.findall(r"you have checked the VM, run distjob (.*)", errors)
@@ -126,6 +145,30 @@ def test_vms_stay_locked_only_if_the_command_was_cut_short(harness, way, option,
         for line in advice:
             assert invoke("--config", str(harness.config), *shlex.split(line)).exit_code == 0
         assert [job for job in holders(jobs) if job.left] == []
+
+
+@pytest.mark.parametrize("way", [WAYS["handles SIGTERM"], WAYS["is killed"]], ids=["stop", "kill"])
+def test_backup_ends_if_it_handles_its_stop(harness, way):
+    process = harness.run("sh", "-c", way.script, options=("--literal", "--async", "backup"))
+    stop(harness, process, way.stop)
+    wait_for_exit(process)
+    with harness.client() as jobs:
+        assert_result(jobs, "vm", is_kept=keeps_vm(way.situation, entry="run of a backup"))
+
+
+def test_script_that_systemd_stops_keeps_its_vm_and_says_why(harness):
+    script = "trap 'exit 1' TERM; echo $$; while :; do sleep 0.01; done"
+    process = harness.run("sh", "-c", script, options=("--literal", "--async", "snapshot"))
+    shell = int(process.stdout.readline())
+    watchdog = int(Path(f"/proc/{shell}/stat").read_text().split()[3])
+    children = Path(f"/proc/{watchdog}/task/{watchdog}/children").read_text().split()
+    # The script exits before `run` itself has got the signal.
+    for pid in (*set(map(int, children)) - {shell}, shell):
+        os.kill(pid, signal.SIGTERM)
+    assert wait_for_exit(process)[0] == 1
+    with harness.client() as jobs:
+        reason = jobs.status("vm").long.interruption.reason
+    assert reason == "the command has not succeeded: stopped by a signal, exit code 1"
 
 
 def holders(jobs):
@@ -161,3 +204,17 @@ def test_status_and_discard_say_to_check_the_vm(harness: RunHarness, is_hold, ad
         wait_for_exit(harness.run("sh", "-c", "kill -KILL $$", options=("--async", "backup")))
     assert ("Check the VM before" in errors_of("status", "vm")) == advises
     assert ("not checked the VM, check it now" in errors_of("discard", "vm")) == advises
+
+
+def test_status_shows_why_the_command_and_its_adopter_have_failed(harness: RunHarness):
+    def distjob(*arguments):
+        command = [*DISTJOB, "--config", str(harness.config), *arguments]
+        return subprocess.run(command, capture_output=True, text=True, check=False)
+
+    wait_for_exit(harness.run("sh", "-c", "kill -KILL $$", options=("--async", "snapshot")))
+    distjob("adopt", "vm", "snapshot", "--", "false")
+    first, second = (f"the command has not succeeded: exit code {code}" for code in (137, 1))
+    [job] = json.loads(distjob("status", "vm", "--json").stdout)["vms"][0]["holders"]
+    assert (job["interruption"]["reason"], job["interruption"]["repair_error"]) == (first, second)
+    assert f"was interrupted: {first}" in distjob("status", "vm").stderr
+    assert second in distjob("status", "vm", "--columns", "last_error").stdout

@@ -8,11 +8,13 @@ import select
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from distjob._util import clock
 from support.run_command import DISTJOB, TIMEOUT, RunHarness
+from support.situations import assert_result
 
 # Runs its arguments in a new session, with stdin as the controlling terminal.
 ATTACH_TERMINAL = """
@@ -65,6 +67,28 @@ def test_ctrl_c_reaches_the_command(harness: RunHarness, terminal: Terminal) -> 
     terminal.read_until("trapped")
     with harness.client() as client:
         assert client.list() == []
+
+
+@pytest.mark.second_tier
+@pytest.mark.parametrize(("keys", "is_kept"), [(b"\x03", True), (b"no\n", False)], ids=str)
+def test_script_that_fails_keeps_its_vm_only_after_ctrl_c(harness, terminal, keys, is_kept):
+    script = "trap 'exit 1' INT; read line; echo ready; read line; exit 1"
+    wrapper, options = (sys.executable, "-c", ATTACH_TERMINAL), ("--literal", "--async", "snapshot")
+    run = harness.run("sh", "-c", script, stdin=terminal.slave, wrapper=wrapper, options=options)
+    os.write(terminal.master, b"yes\n")
+    terminal.read_until("ready")
+    [watchdog] = children_of(run.pid)
+    # Wait until the script's process group, which has the terminal, also has its witness.
+    group = os.tcgetpgrp(terminal.master)
+    harness.until(lambda: [os.getpgid(int(pid)) for pid in children_of(watchdog)].count(group) == 2)
+    os.write(terminal.master, keys)
+    assert run.wait(TIMEOUT) == 1
+    with harness.client() as client:
+        assert_result(client, "vm", is_kept=is_kept)
+
+
+def children_of(pid):
+    return Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
 
 
 def test_ctrl_c_ends_a_plain_command_with_130(harness: RunHarness, terminal: Terminal) -> None:

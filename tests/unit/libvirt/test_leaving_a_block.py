@@ -1,4 +1,7 @@
-"""Whether the VM is free after each way of leaving a block, at each point of the block's work."""
+"""Whether the VM is free after each way of leaving a block, at each point of the block's work.
+
+tests/support/situations.py has the expected results.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,14 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from distjob import Client, ClientClosed, JobTimeout, LeaseLost
+from distjob import BackendUnavailable, Client, ClientClosed, JobTimeout, LeaseLost
+from distjob.backend.runtime import run_sync
+from distjob.rules.interruption import DEAD_OWNER
 from distjob.testing import crash
 from distjob.testing.memory import MemoryStore
 from support.libvirt import LibvirtEnv
 from support.libvirt_guest import TARGET_URI, TIMEOUT, Guest, Stop, job_state
+from support.situations import S, Situation, assert_result, keeps_vm
 from support.wait import until
 from support.wrappers import Controller
 
@@ -106,6 +112,23 @@ class Block:
         self.env.raw.fsFreeze = lambda: 0
         self.call("fsFreeze")
 
+    def agent_call_without_an_agent(self):
+        self.env.raw.fsFreeze = lambda: self.guest.fail("AGENT_UNRESPONSIVE")
+        self.failing_call("fsFreeze")
+
+    def agent_call_without_a_reply(self):
+        def time_out():
+            error = self.guest.libvirt.libvirtError("guest agent command timed out")
+            error.err = (112, 0, "VIR_ERR_AGENT_COMMAND_TIMEOUT")
+            raise error
+
+        self.env.raw.fsFreeze = time_out
+        self.failing_call("fsFreeze")
+
+    def timeout_in_an_inner_block(self):
+        with suppress(TimeoutError), self.me.block(self.dom.job("modify")):
+            raise TimeoutError
+
     def inner_block(self):
         with self.me.block(self.dom.job("modify")):
             pass
@@ -124,65 +147,70 @@ class Block:
 
 class Point(NamedTuple):
     reach: Callable[[Block], None]
-    has_begun: bool
+    after_error: Situation
+    """The situation after an ordinary exception at this point."""
     kind: str = "dump"
 
 
 POINTS = [
-    Point(Block.nothing, has_begun=False),
-    Point(Block.query, has_begun=False),
-    Point(Block.inner_query_block, has_begun=False),
-    Point(Block.refused_call, has_begun=False),
-    Point(Block.refused_long_call, has_begun=False),
-    Point(Block.aborted_migration, has_begun=False, kind=MIGRATION),
-    Point(Block.migration_refused_beside_a_backup, has_begun=False, kind=MIGRATION),
-    Point(Block.migration_speed, has_begun=False, kind=MIGRATION),
-    Point(Block.backup, has_begun=False, kind="backup"),
-    Point(Block.stopped_pull_backup, has_begun=False, kind="backup"),
-    Point(Block.change, has_begun=True),
-    Point(Block.change_and_refused_call, has_begun=True),
-    Point(Block.change_without_a_reply, has_begun=True),
-    Point(Block.agent_call, has_begun=True),
-    Point(Block.inner_block, has_begun=True),
-    Point(Block.change_in_a_failed_inner_block, has_begun=True),
-    Point(Block.long_call, has_begun=True),
-    Point(Block.phase, has_begun=True),
+    Point(Block.nothing, S.FAILS_BEFORE_ITS_WORK),
+    Point(Block.query, S.FAILS_BEFORE_ITS_WORK),
+    Point(Block.inner_query_block, S.FAILS_BEFORE_ITS_WORK),
+    Point(Block.refused_call, S.FIRST_CHANGE_IS_REFUSED),
+    Point(Block.refused_long_call, S.FIRST_CHANGE_IS_REFUSED),
+    Point(Block.aborted_migration, S.FIRST_CHANGE_IS_REFUSED, kind=MIGRATION),
+    Point(Block.migration_refused_beside_a_backup, S.FIRST_CHANGE_IS_REFUSED, kind=MIGRATION),
+    Point(Block.migration_speed, S.FAILS_BEFORE_ITS_WORK, kind=MIGRATION),
+    Point(Block.backup, S.FAILS_BEFORE_ITS_WORK, kind="backup"),
+    Point(Block.stopped_pull_backup, S.FAILS_BEFORE_ITS_WORK, kind="backup"),
+    Point(Block.agent_call_without_an_agent, S.FIRST_CHANGE_IS_REFUSED),
+    Point(Block.agent_call_without_a_reply, S.FIRST_CHANGE_TIMES_OUT),
+    Point(Block.timeout_in_an_inner_block, S.FIRST_CHANGE_TIMES_OUT),
+    Point(Block.change, S.FAILS_AFTER_A_CHANGE),
+    Point(Block.change_and_refused_call, S.FAILS_AFTER_A_CHANGE),
+    Point(Block.change_without_a_reply, S.FIRST_CHANGE_TIMES_OUT),
+    Point(Block.agent_call, S.FAILS_AFTER_A_CHANGE),
+    Point(Block.inner_block, S.FAILS_AFTER_A_CHANGE),
+    Point(Block.change_in_a_failed_inner_block, S.FAILS_AFTER_A_CHANGE),
+    Point(Block.long_call, S.FAILS_AFTER_A_CHANGE),
+    Point(Block.phase, S.FAILS_AFTER_A_CHANGE),
 ]
-ERRORS = {
-    "end": None,
-    "exception": KeyError,
-    "interruption": Stop,
-    "close": (ClientClosed, LeaseLost),
-    "crash": LeaseLost,
+WAYS = {
+    "end": (S.SUCCEEDS, None),
+    "exception": (None, KeyError),
+    "interruption": (S.IS_STOPPED, Stop),
+    "outage": (S.STORE_FAILS, BackendUnavailable),
+    "time limit": (S.REACHES_ITS_TIME_LIMIT, LeaseLost),
+    "close": (S.CLIENT_IS_CLOSED, (ClientClosed, LeaseLost)),
+    "crash": (S.OWNER_DIES, LeaseLost),
 }
-"""For each way of leaving a block, the error that its caller gets."""
+"""For each way of leaving a block, its situation and the error that its caller gets."""
 ENTRIES = {
-    "job": {},
-    "adopt": {},
-    "job with end": {"on_error": "end"},
-    "job with release": {"on_owner_loss": "release"},
+    "job": ("default", {}),
+    "adopt": ("default", {}),
+    "job with end": ("end", {"on_error": "end"}),
+    "job with release": ("release", {"on_owner_loss": "release"}),
 }
-
-
-def frees_vm(entry: str, point: Point, way: str) -> bool:
-    """Return whether the VM must be free once libvirt is idle."""
-    match entry, way:
-        case (_, "end") | ("job with release", _):
-            return True
-        case "job with end", _:  # a reconciliation ends the orphan, unless it has a phase
-            return way == "exception" or point.reach is not Block.phase
-        case "job", "exception":
-            return not point.has_begun
-    return False
-
-
+MAIN_POINTS = Block.nothing, Block.change, Block.phase
 CASES = [
     pytest.param(entry, point, way, id=f"{entry}-{point.reach.__name__}-{way}")
-    for entry in ENTRIES
+    for entry, (option, _) in ENTRIES.items()
     for point in POINTS
-    for way in ERRORS
-    if not ENTRIES[entry] or point.reach in (Block.nothing, Block.change, Block.phase)
+    for way in WAYS
+    if point.reach in MAIN_POINTS or (option == "default" and way not in ("outage", "time limit"))
 ]
+
+
+def test_each_situation_has_a_case():
+    of_points = {point.after_error for point in POINTS}
+    assert of_points | {situation for situation, _ in WAYS.values()} >= set(Situation)
+
+
+def reach_time_limit(me, lease):
+    async def expire():  # on asyncio, this runs in the client's loop
+        me.jobs._state.holdings.set_hold_limit(lease._held, me.jobs._state.clock.monotonic())
+
+    (me.do if me._loop else run_sync)(expire())
 
 
 def orphan_a_single_call(env, guest, kind):
@@ -219,19 +247,28 @@ def test_vm_is_free_unless_its_block_may_be_half_done(
 ):
     if entry == "adopt":
         orphan_a_single_call(env, guest, point.kind)
-    block = (dom.adopt if entry == "adopt" else dom.job)(point.kind, **ENTRIES[entry])
-    error = ERRORS[way]
+    (option, options), (situation, error) = ENTRIES[entry], WAYS[way]
+    block = (dom.adopt if entry == "adopt" else dom.job)(point.kind, **options)
     with pytest.raises(error) if error else nullcontext(), me.block(block) as held:
         point.reach(Block(env, me, guest, dom, held.lease))
         if way == "close":
             me.do(me.jobs.close())
         elif way == "crash":
             me.crash()
+        elif way == "time limit":
+            reach_time_limit(me, held.lease)
         elif error:
-            raise error
+            raise error("a test")
     if way == "close":  # the client frees the job of an open block in the background
         until(lambda: me.jobs._state.store_closed, TIMEOUT)
-    assert is_free() == frees_vm(entry, point, way)
+    if way == "time limit":  # the close spares the test the holder's time to stop
+        me.do(me.jobs.close())
+    failure = S.FAILS_AFTER_A_CHANGE if entry == "adopt" else point.after_error
+    is_kept = keeps_vm(situation or failure, option)
+    # With on_error="end", the program says that it has no work of its own, except in a phase.
+    is_libvirts = option == "end" and point.reach is not Block.phase
+    assert_result(env.jobs, env.vm, is_kept=is_kept, is_libvirts=is_libvirts)
+    assert is_free() == (not is_kept or is_libvirts)
 
 
 @pytest.mark.parametrize("cause", ["failed", "aborted"])
@@ -325,3 +362,24 @@ def test_closed_client_keeps_the_block_of_another_thread_and_orphans_its_single_
         guest.finish()
     assert (seen, isinstance(call.exception(), ClientClosed)) == (state, True)
     until(lambda: job_state(env) == "orphaned", TIMEOUT)
+
+
+def test_orphan_of_a_single_call_delays_no_boot_and_keeps_its_cause_when_reconciled(env, guest):
+    orphan_a_single_call(env, guest, "dump")
+    guest.working, before = "coreDump", env.jobs.status(env.vm).long
+    assert [orphan.ended for orphan in env.domains.reconcile(env.conn)] == [False]
+    after = env.jobs.status(env.vm).long
+    assert after.ticket != before.ticket  # the reconciliation has adopted the job for a moment
+    assert str(after.interruption) == str(before.interruption) == DEAD_OWNER
+    assert_result(env.jobs, env.vm, is_kept=True, is_libvirts=True)
+
+
+def test_call_whose_connection_breaks_stores_its_error(env, me, dom, guest):
+    def lose_the_connection():
+        guest.connected = False
+        guest.fail("INTERNAL_ERROR")
+
+    guest.in_call = lose_the_connection
+    with pytest.raises(guest.libvirt.libvirtError):
+        me.do(dom.coreDump())
+    assert env.jobs.status(env.vm).long.interruption.reason.startswith("libvirtError: ")
