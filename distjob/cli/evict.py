@@ -83,7 +83,7 @@ def evict(
     mute_evictions()
     mute_controller_warnings()
     with exit_on_signals(), closing_client(connect(source)) as client:
-        name = vm if resource else resolve(client, vm)
+        name = vm if resource else resolve(client, vm, ticket=ticket)
         read = client.resource if resource else client.status
         status = read(name)
         subject, selected = describe_subject(status), _select_jobs(status, slot, ticket)

@@ -32,7 +32,6 @@ from typing import Any, Generic, cast
 
 from msgspec.structs import replace
 
-from distjob._util.names import canonical_uuid
 from distjob.errors import (
     BackendUnavailable,
     BadRequest,
@@ -90,7 +89,7 @@ from distjob.protocol.update import update_record, update_with_any_session
 from distjob.protocol.wait import Supervisor
 from distjob.rules.keys import Key
 from distjob.rules.labels import decode_labels
-from distjob.rules.optional_formats.work_labels import TWIN
+from distjob.rules.optional_formats.twin_labels import main_vm_in
 from distjob.rules.queue import Record
 from distjob.rules.ticket import Ticket, Verdict
 from distjob.rules.vm import VM
@@ -747,7 +746,7 @@ def _is_second_name(job: HeldJob, vm: str) -> bool:
 
     ``distjob run NAME`` begins both jobs. Their permits pass to the adopter of the UUID's job.
     """
-    return canonical_uuid(vm) == vm and decode_labels(job.ticket.more).get(TWIN) == vm
+    return main_vm_in(decode_labels(job.ticket.more)) == vm
 
 
 def _remove_if_orphaned(state: ClientState, job: HeldJob) -> Op[None]:

@@ -10,4 +10,5 @@ host.py         a host's changes to its own claims, for the libvirt hook and ``s
 names.py        find a VM by its name in libvirt
 virsh.py        ask the local libvirt for such a name
 twins.py        which VMs a command uses when it is given such a name
+twin_jobs.py    treat the jobs on that name and on the guest's UUID as one
 """

@@ -11,8 +11,10 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
+from typing import NamedTuple
 
 from distjob.errors import BackendUnavailable
 
@@ -41,7 +43,15 @@ except libvirt.libvirtError as error:
 print(f"Name: {{guest.name()}}\\nUUID: {{guest.UUIDString()}}")
 """
 """A program that answers as ``virsh dominfo`` does, for a machine with only libvirt-python."""
-_DOMINFO = re.compile(r"^Name: +(.*)\nUUID: +(\S+)$", re.MULTILINE)
+_DOMINFO = re.compile(r"^Name: +(.*)\nUUID: +(\S+)$", re.MULTILINE | re.DOTALL)
+
+
+class Guest(NamedTuple):
+    """The guest for which virsh takes an argument."""
+
+    uuid: str
+    has_the_name: bool
+    """Whether the argument is the guest's name, and not its id or its UUID."""
 
 
 def chosen_uri() -> str | None:
@@ -54,8 +64,8 @@ def has_client() -> bool:
     return _command("") is not None
 
 
-def uuid_of(name: str) -> str | None:
-    """Return the UUID of the guest ``name``, or None if libvirt has none or does not run here.
+def find_guest(name: str) -> Guest | None:
+    """Return the guest that ``name`` means, or None if libvirt has none or does not run here.
 
     Raises:
         BackendUnavailable: The daemon hangs or fails. Or it is down, although a variable has chosen
@@ -68,10 +78,29 @@ def uuid_of(name: str) -> str | None:
         return _ask(name, {_URI: uri}, is_required=is_defined or _may_have_daemon(uri))
     # By default, any user but root asks a session daemon, which libvirt would start if necessary.
     is_root = os.geteuid() == 0
-    uuid = _ask(name, {"LIBVIRT_AUTOSTART": "0"}, is_required=is_defined and is_root)
-    if uuid is None and not is_root and DEFINITIONS.parent.exists():
+    guest = _ask(name, {"LIBVIRT_AUTOSTART": "0"}, is_required=is_defined and is_root)
+    if guest is None and not is_root and DEFINITIONS.parent.exists():
         return _ask(name, {_URI: "qemu:///system"}, is_required=is_defined)
-    return uuid
+    return guest
+
+
+def guest_named_as_uuid(name: str) -> str | None:
+    """Return the UUID of the guest whose name is ``name``, a UUID. A failed daemon has none."""
+    # A script in a hook of libvirt, which runs as root and without the variables, gives a UUID so
+    # that the daemon is not called while it waits for that script.
+    if os.geteuid() != 0 or chosen_uri() or _is_name_of_other_uuid(name):
+        with suppress(BackendUnavailable):
+            guest = find_guest(name)
+            return guest.uuid if guest and guest.has_the_name else None
+    return None
+
+
+def _is_name_of_other_uuid(name: str) -> bool:
+    """Return whether the system's daemon has the file of a guest ``name`` with another UUID."""
+    for folder in DEFINITIONS, SOCKETS / "qemu":  # the second has those of running guests
+        with suppress(OSError):
+            return f"<uuid>{name}</uuid>".encode() not in (folder / f"{name}.xml").read_bytes()
+    return False
 
 
 def _may_have_daemon(uri: str) -> bool:
@@ -96,7 +125,7 @@ def _may_exist(path: Path) -> bool:
     return True
 
 
-def _ask(name: str, variables: dict[str, str], *, is_required: bool) -> str | None:
+def _ask(name: str, variables: dict[str, str], *, is_required: bool) -> Guest | None:
     """Look up a guest. A daemon that is unreachable has no guests, unless it ``is_required``."""
     command = _command(name)
     if command is None and is_required:
@@ -106,12 +135,12 @@ def _ask(name: str, variables: dict[str, str], *, is_required: bool) -> str | No
     output, problem = _run(command, variables)
     if found := _DOMINFO.search(output):
         if name.lstrip(" ") == found[1]:
-            return found[2]
-        # virsh has taken a number for the id of a running guest, and cannot be told otherwise.
+            return Guest(found[2], has_the_name=True)
+        # virsh tries the id and the UUID before the name, and cannot be told otherwise.
         names, _ = _run([command[0], "--readonly", "list", "--all", "--name"], variables)
         if name in names.splitlines():
             raise BackendUnavailable(f"that name is also the id of the guest {found[1]!r}")
-        return None
+        return Guest(found[2], has_the_name=False)
     # Many machines have a client, but no daemon.
     if _NO_GUEST in problem or (_NO_DAEMON in problem and not is_required):
         return None

@@ -17,15 +17,17 @@ from distjob.errors import JobTimeout, NotOwner, OutcomeUnknown, WrongJob
 from distjob.protocol.effects import Op
 from distjob.protocol.replication import confirm
 from distjob.protocol.retry import GRACE, with_retries
+from distjob.protocol.shards import on_shard
 from distjob.protocol.state import ClientState
 from distjob.protocol.state.extension import Removal
-from distjob.protocol.status import holder_statuses, job_status
+from distjob.protocol.status import holder_statuses, job_status, main_job
 from distjob.protocol.update import NO_SESSIONS, UpdateResult, read_record, update_with_any_session
 from distjob.protocol.wait import probe
 from distjob.rules.async_job import find_async_job, find_to_abort, request_abort
 from distjob.rules.eviction import evict_tickets, eviction_of, still_waiting
 from distjob.rules.jobs import Job, Slot
 from distjob.rules.keys import Key, RecordKind
+from distjob.rules.labels import decode_labels
 from distjob.rules.messages import absent_text, describe_holder, masked_text, shown
 from distjob.rules.ownerless import lasting_ticket, tickets_of
 from distjob.rules.queue import Record
@@ -63,13 +65,24 @@ def abort(
         return record, find_to_abort(record, ticket)
 
     read = yield from update_with_any_session(state, key, find)
+    if main := (yield from _redirect(state, vm, _jobs(read), ticket)):
+        other, ticket = main
+        call = partial(abort, vm=other, reason=reason, ticket=ticket, replicated=replicated)
+        return (yield from on_shard(state, other, call))
     if read.result is None:
         if waiter := (yield from _abort_elsewhere(state, vm, ticket, reason, None)):
             return waiter
         read = yield from update_with_any_session(state, key, find)  # it may have begun meanwhile
-    wall = state.clock.wall()
-    if (target := read.result) is None:
-        raise WrongJob(absent_text(vm, _jobs(read), ticket, "abort", wall))
+    if read.result is None:
+        raise WrongJob(absent_text(vm, _jobs(read), ticket, "abort", state.clock.wall()))
+    return (yield from _abort_job(state, vm, read.result, reason, ticket, replicated=replicated))
+
+
+def _abort_job(
+    state: ClientState, vm: str, target: AsyncHolder, reason: str, ticket: str, *, replicated: bool
+) -> Op[JobStatus]:
+    """Write the request of `abort`, which has read the job ``target``."""
+    key, wall = Key(VM, vm), state.clock.wall()
     # `state.owner` identifies this client, not the job's owner.
     request = AbortRequest(state.owner, round(wall, 3), reason)
 
@@ -103,6 +116,17 @@ def abort(
     if running.abort == request:  # written by an earlier attempt whose reply was lost
         running = msgspec.structs.replace(running, abort=None)
     return job_status(key, running, Slot.ASYNC, wall, alive=not running.owner_gone)
+
+
+def _redirect(
+    state: ClientState, vm: str, record: JobRecord, ticket: str
+) -> Op[tuple[str, str] | None]:
+    """Return the VM and the ticket for a call, if the async job in ``record`` has a `main_job`."""
+    if (job := record.async_) is None:
+        return None
+    if (main := (yield from main_job(state, vm, decode_labels(job.ticket.more)))) is None:
+        return None
+    return main[0], main[1].ticket if find_async_job(record, ticket) else ticket
 
 
 def _is_aborted(job: AsyncHolder, record: JobRecord) -> bool:
@@ -149,7 +173,10 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
     key = Key(VM, vm)
     # Without this read, an unanswered commit could claim a job that only the cache still had.
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
-    yield from with_retries(state, partial(read_record, state, key))
+    read = yield from with_retries(state, partial(read_record, state, key))
+    if main := (yield from _redirect(state, vm, cast("JobRecord", read.record), ticket)):
+        other, ticket = main
+        return (yield from on_shard(state, other, partial(discard, vm=other, ticket=ticket)))
     expired_job: AsyncHolder | None = None
     ended = NO_SESSIONS  # sessions known to have ended; the update removes or orphans their jobs
     while True:

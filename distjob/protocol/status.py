@@ -75,8 +75,22 @@ def statuses(state: ClientState, kind: RecordKind = VM) -> Op[list[VMStatus]]:
 
 def orphans(state: ClientState) -> Op[list[VMStatus]]:
     """Return the status of every VM whose async job needs an owner. Raises as `scan`."""
-    results = yield from statuses(state)
-    return [result for result in results if any(job.needs_owner for job in result.holders)]
+    found = []
+    for result in (yield from statuses(state)):
+        job = result.long
+        if job and job.needs_owner and not (yield from main_job(state, result.vm, job.labels)):
+            found.append(result)
+    return found
+
+
+def main_job(
+    state: ClientState, vm: str, labels: Mapping[str, str]
+) -> Op[tuple[str, JobStatus] | None]:
+    """Return the first result of `Extension.main_job`, or None. Raises as `status`."""
+    for extension in state.extensions:
+        if main := (yield from extension.main_job(vm, labels)):
+            return main
+    return None
 
 
 def busy(found: Mapping[Key, VMStatus], kind: RecordKind) -> list[VMStatus]:

@@ -18,6 +18,7 @@ import msgspec
 from distjob.rules.interruption import CLOSED, carried_over, seems_dead, with_cause
 from distjob.rules.jobs import Job, Mask
 from distjob.rules.labels import copy_labels
+from distjob.rules.optional_formats.twin_labels import keep_twin
 from distjob.rules.optional_formats.work_labels import amend_phase
 from distjob.rules.ownerless import is_manual_hold, tickets_of, was_manual_hold
 from distjob.rules.queue import Record
@@ -48,6 +49,7 @@ def amend(
     running = record.owned(ticket_id)
     if running is None:
         return None
+    more = None if more is None else keep_twin(running.ticket.more, more)
     more, phase = amend_phase(running, more, phase, call)
     ticket = None if more is None else msgspec.structs.replace(running.ticket, more=more)
     values = {"mask": mask, "phase": phase, "progress": progress, "ticket": ticket}
@@ -95,7 +97,7 @@ def find_async_job(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
 
 def find_to_abort(record: JobRecord, ticket_id: str) -> AsyncHolder | None:
     """Like `find_async_job`, but also accept the ticket id of an earlier owner of the job."""
-    if record.async_ and ticket_id in _earlier_tickets(record.async_):
+    if record.async_ and ticket_id in _earlier_tickets(record.async_.more):
         return record.async_
     return find_async_job(record, ticket_id)
 
@@ -136,7 +138,7 @@ def adopt(record: JobRecord, ticket: Ticket, last: str = "") -> tuple[Verdict, J
     policy = ticket.on_owner_loss if ticket.stays else running.ticket.on_owner_loss
     more = copy_labels(running.ticket.more, ticket.more)
     new_owner = msgspec.structs.replace(ticket, on_owner_loss=policy, more=more)
-    earlier = [*_earlier_tickets(running), running.ticket.id]
+    earlier = [*_earlier_tickets(running.more), running.ticket.id]
     del earlier[1 : 1 - MAX_EARLIER_TICKETS]
     more = with_fields(carried_over(running, ticket.id), tickets=earlier)
     if is_manual_hold(running) != was_manual_hold(running):
@@ -156,17 +158,17 @@ class _Adopted(msgspec.Struct):
     tickets: tuple[str, ...] = ()
 
 
-def was_adopted(holder: AsyncHolder, accepted_as: str | None) -> bool:
-    """Return whether the job has had an earlier owner.
+def was_adopted(more: msgspec.Raw, accepted_as: str | None) -> bool:
+    """Return whether the job with the extension data ``more`` has had an earlier owner.
 
     A stored list can contain ``accepted_as``, the ticket of ``accept``, which was no owner's.
     """
-    return any(ticket != accepted_as for ticket in _earlier_tickets(holder))
+    return any(ticket != accepted_as for ticket in _earlier_tickets(more))
 
 
-def _earlier_tickets(holder: AsyncHolder) -> tuple[str, ...]:
+def _earlier_tickets(more: msgspec.Raw) -> tuple[str, ...]:
     try:
-        return msgspec.json.decode(holder.more, type=_Adopted).tickets if holder.more else ()
+        return msgspec.json.decode(more, type=_Adopted).tickets if more else ()
     except (msgspec.DecodeError, UnicodeDecodeError):
         return ()
 

@@ -46,7 +46,7 @@ class _VMKind(RecordKind):
             progress=holder.progress,
             progress_seconds=None if changed is None else max(0.0, wall - changed),
             abort=holder.abort,
-            adopted=was_adopted(holder, accepted.ticket if accepted else None),
+            adopted=was_adopted(holder.more, accepted.ticket if accepted else None),
             accepted=accepted,
             reservation=reservation,
             interruption=interruption_of(holder, status.left),

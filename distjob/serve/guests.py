@@ -12,7 +12,7 @@ from distjob._util.names import canonical_uuid, check_vm
 from distjob.aio import AsyncClient
 from distjob.limits.status import vm_statuses_of
 from distjob.placement.conflicts import Conflict, find_conflicts
-from distjob.placement.names import find_named, is_uuid, only_guest, placed_names
+from distjob.placement.names import find_named, is_uuid, only_guest, placed_names, spelled_uuid
 from distjob.rules.status import VMStatus
 
 CONFLICT_INTERVAL = 5.0
@@ -52,6 +52,7 @@ async def resolve(
 
     The order is that of `distjob.placement.twins.resolve`, without libvirt. But a busy VM of
     exactly this name comes first even if it has only twins, because it has its own row on the page.
+    The client's calls then act on both twins.
 
     Args:
         client: The client of the namespace.
@@ -71,7 +72,7 @@ async def resolve(
     shards = await run_on_all_shards_async(client, partial(find_named, names=[name]))
     placed = {vm for named in shards for vm in named.placed[name] if is_uuid(vm)}
     labelled = {vm for vm, label in labels.items() if label == name}
-    return only_guest(name, placed or labelled) or name
+    return only_guest(name, placed) or spelled_uuid(name) or only_guest(name, labelled) or name
 
 
 async def read_status(client: AsyncClient, vm: str) -> VMStatus:

@@ -12,6 +12,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from os import PathLike
 from types import TracebackType
@@ -48,12 +49,13 @@ from distjob.limits.arguments import Limits
 from distjob.limits.kind import PermitStatus
 from distjob.limits.status import ResourceStatus, resource, resources, vm_status, vm_statuses
 from distjob.placement import protocol as placement_ops
+from distjob.placement import twin_jobs
 from distjob.placement.given_up import end_or_report
 from distjob.placement.machines import check_one_machine
 from distjob.placement.rules import Placement, check_host, check_powered_off
 from distjob.protocol.begin_many import Item
 from distjob.protocol.effects import Op
-from distjob.protocol.requests import JobRequest, Request
+from distjob.protocol.requests import AdoptRequest, JobRequest, Request
 from distjob.protocol.state import ClientState
 from distjob.protocol.status import orphans
 from distjob.protocol.sweep import sweep
@@ -626,6 +628,9 @@ class Client(BaseClient):
         an owner, possibly with a new ticket. The libvirt equivalent is
         ``qemuDomainObjStartJobPhase``.
 
+        If ``distjob run`` or ``distjob hold`` has locked both a guest's name and its UUID, either
+        selects the job. The lease is for the UUID, and its end frees both.
+
         Args:
             vm: The VM's name.
             kind: The expected type of the job, an `AsyncJob` or its string value.
@@ -645,6 +650,13 @@ class Client(BaseClient):
             DistjobError: Any other error of `begin`.
         """
         request = arguments.adopt_request(vm, kind, ticket, api, on_error, hold=hold)
+        with suppress(twin_jobs.MayHaveMainJob):
+            return self._adopt(vm, twin_jobs.first_adoption(request))
+        connection = self._router.route(vm)
+        vm, request = connection.runner.run(twin_jobs.redirect(connection.state, vm, request))
+        return self._adopt(vm, request)
+
+    def _adopt(self, vm: str, request: AdoptRequest) -> AsyncJobLease:
         connection = self._router.route(vm)
         lease = AsyncJobLease(connection.runner, self)
         request = request.with_on_granted(lease._attach)
@@ -683,7 +695,8 @@ class Client(BaseClient):
     def discard(self, vm: str, *, ticket: str | None = None) -> JobStatus:
         """End an async job that was detached or whose owner has died.
 
-        Its nested jobs are evicted with it, and its permits in resources are freed.
+        Its nested jobs are evicted with it, and its permits in resources are freed. If a command
+        has locked both a guest's name and its UUID, either selects the job, and both are freed.
 
         Args:
             vm: The VM's name.
@@ -697,7 +710,8 @@ class Client(BaseClient):
             WrongJob: No async job is running, or it has another ticket.
             NotOwner: The job's owner is alive.
             BackendUnavailable: The store is unreachable. Nothing has changed.
-            OutcomeUnknown: The store did not confirm it. It is safe to call this again.
+            OutcomeUnknown: The store did not confirm it. It is safe to call this again. If the
+                error's ``vm`` is the guest's other name, only that name may still be locked.
         """
         connection = self._router.route(vm)
         return connection.runner.run(arguments.discard(connection.state, vm, ticket))
@@ -707,7 +721,7 @@ class Client(BaseClient):
 
         Holders lose their leases and are notified immediately. They may still be working on the VM,
         and only a guard can stop them. Evicting an async job also evicts its nested jobs. Waiters
-        get JobEvicted.
+        get JobEvicted. A command's job on both a guest's name and its UUID is removed from both.
 
         Args:
             vm: The VM's name.
@@ -816,7 +830,7 @@ class Client(BaseClient):
 
         Returns:
             The status of each such VM. Manual holds (``distjob hold``) and VMs whose records cannot
-            be read are omitted.
+            be read are omitted. A job on both a guest's name and its UUID appears under the UUID.
 
         Raises:
             DistjobError: Any error of `list`.

@@ -70,6 +70,11 @@ class Extension:
         yield from ()
         return None
 
+    def main_job(self, vm: str, labels: Mapping[str, str]) -> Op[tuple[str, JobStatus] | None]:
+        """Read the VM and the job for which the async job with these labels only locks ``vm``."""
+        yield from ()
+        return None
+
     def sessions_removed(
         self, key: Key, record: Record, sessions: Collection[str], wall: float
     ) -> None:

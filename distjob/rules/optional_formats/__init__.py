@@ -10,6 +10,7 @@ job has lost its owner.
     operations.py    the state of accepted and of reserved jobs
     ticket_ids.py    how the ids of accepted and of reserved jobs differ from those of requests
     work_labels.py   the labels that describe the work of a libvirt call
+    twin_labels.py   the labels that join the jobs on a guest's name and on its UUID
     texts.py         how messages describe accepted and reserved jobs
 
 An import contract in pyproject.toml lists the modules of the core that may use this package.

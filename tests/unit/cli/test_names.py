@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+import subprocess
 import sys
 import tempfile
 import uuid
@@ -14,9 +15,10 @@ from pathlib import Path
 import click
 import pytest
 
-from distjob import AsyncJob, BackendUnavailable, Client, JobTimeout
+from distjob import AsyncJob, BackendUnavailable, Client, JobTimeout, StaleToken
 from distjob.cli.libvirt.command import idle_host_of
 from distjob.cli.names import resolve, resolve_for_begin
+from distjob.fencing import Guard
 from distjob.placement import twins, virsh
 from distjob.placement.host import Host
 from distjob.placement.twins import begin_async_jobs
@@ -49,6 +51,13 @@ def busy(client: Client) -> list[str]:
     return [status.vm for status in client.list()]
 
 
+def leave_only_the_name(client: Client, name: str) -> None:
+    """Store the job on a guest's name, as it remains if a discard fails after the UUID's job."""
+    labels = {name: twins.resolve_for_begin(client, [name])[name]}
+    options = {"orphaning": labels, "api": "", "wait": 0}
+    begin_async_jobs(client, labels, AsyncJob.MAINTENANCE, **options)[name].detach()
+
+
 @pytest.mark.parametrize("vm", ["web-1", UUID])
 def test_a_hold_by_name_holds_name_and_uuid_and_one_discard_ends_both(client, host, vm) -> None:
     result = invoke("hold", "web-1", "--reason", "new disk")
@@ -77,15 +86,14 @@ def test_failed_adopt_keeps_name_and_uuid_locked_until_one_discard(client, host,
 
 TWIN_IS_UNREACHABLE = f"""
 import sys
-from distjob import BackendUnavailable, Client
+from distjob import BackendUnavailable
 from distjob.cli import main
+from distjob.placement import twin_jobs
 
-def status(client, vm, read=Client.status):
-    if vm == "web-1":
-        raise BackendUnavailable("no answer")
-    return read(client, vm)
+def status(state, name):
+    raise BackendUnavailable("no answer")
 
-Client.status = status
+twin_jobs.status = status
 sys.argv[1:] = [ARGUMENTS[0], {UUID!r}, *ARGUMENTS[1:]]
 main()
 """
@@ -103,19 +111,35 @@ def test_outage_after_the_end_of_a_job_is_reported_only_for_its_twin(client, hos
 
 
 def test_discard_leaves_a_separate_hold_on_the_name(client: Client, host: Host) -> None:
-    invoke("hold", "web-1", "--reason", "new disk")
-    client.discard("web-1")
+    labels = {UUID: twins.resolve_for_begin(client, ["web-1"])[UUID]}
+    options = {"orphaning": labels, "api": "", "wait": 0}
+    begin_async_jobs(client, labels, AsyncJob.MAINTENANCE, **options)[UUID].detach()
     invoke("hold", "web-1", "--literal", "--reason", "other work")
     assert invoke("discard", UUID).exit_code == 0
     assert busy(client) == ["web-1"]
 
 
 def test_the_rest_of_a_hold_is_discarded_while_the_guest_is_busy(client, host) -> None:
-    invoke("hold", "web-1", "--reason", "new disk")
-    client.discard(UUID)
+    leave_only_the_name(client, "web-1")
     with client.begin(UUID, "modify"):
         assert invoke("discard", "web-1").exit_code == 0
     assert busy(client) == []
+
+
+def test_the_rest_of_a_hold_is_discarded_while_the_next_command_has_the_uuid(client, host) -> None:
+    leave_only_the_name(client, "web-1")
+    with client.begin_async(
+        UUID, "backup", labels=twins.resolve_for_begin(client, ["web-1"])[UUID]
+    ):
+        assert (invoke("discard", "web-1").exit_code, busy(client)) == (0, [UUID])
+
+
+@pytest.mark.parametrize(("vm", "of"), [("web-1", "web-1"), ("web-1", UUID), (UUID, UUID)])
+@pytest.mark.parametrize("command", ["discard", "evict --yes"])
+def test_the_ticket_of_either_job_frees_both_names(client, host, command, vm, of) -> None:
+    invoke("hold", "web-1", "--reason", "new disk")
+    result = invoke(*command.split(), vm, "--ticket", client.status(of).long.ticket)
+    assert (result.exit_code, busy(client)) == (0, []), result.output
 
 
 @pytest.mark.parametrize("taken", ["web-1", UUID])
@@ -167,12 +191,12 @@ def test_the_label_of_a_job_resolves_a_name_for_display(client: Client, command:
 
 
 @pytest.mark.second_tier
-def test_run_holds_name_and_uuid_and_describes_the_names_as_given(client, host) -> None:
+def test_run_holds_name_and_uuid_and_describes_the_job_on_the_uuid(client, host) -> None:
     script = 'echo "$DISTJOB_COUNT $DISTJOB_VM_1 $DISTJOB_VM_2"; "$0" -m distjob ls --json'
     arguments = ("web-1", "plain", "--job", "modify", "--", "sh", "-c", script, sys.executable)
     result = process("run", *arguments, capture_output=True)
     first, _, status = result.stdout.partition("\n")
-    assert (first, result.stderr) == ("2 web-1 plain", "")
+    assert (first, result.stderr) == (f"2 {UUID} plain", "")
     for text in ('"name": "web-1"', '"vm": "web-1"', f'"vm": "{UUID}"'):
         assert text in status
     assert busy(client) == []
@@ -342,7 +366,15 @@ def test_libvirt_takes_precedence_over_a_label(client: Client) -> None:
 
 # -- spellings of a UUID --------------------------------------------------------------------------
 
-SPELLINGS = [TEST_DOMAIN.upper(), f"{{{TEST_DOMAIN}}}", f" {TEST_DOMAIN}", f"{TEST_DOMAIN}\r\n"]
+DIGITS = TEST_DOMAIN.replace("-", "")
+SPELLINGS = [
+    DIGITS,
+    TEST_DOMAIN.replace("-", " "),
+    TEST_DOMAIN.upper(),
+    f"{{{TEST_DOMAIN}}}",
+    f" {TEST_DOMAIN}",
+    f"{TEST_DOMAIN}\r\n",
+]
 
 
 @pytest.mark.parametrize("literal", [[], ["--literal"]], ids=["lookup", "literal"])
@@ -361,6 +393,33 @@ def test_a_hold_has_both_spellings_and_one_discard_ends_it(client, spelling, by_
     assert {*busy(client)} == {spelling, TEST_DOMAIN}
     assert invoke("discard", spelling if by_spelling else TEST_DOMAIN).exit_code == 0
     assert busy(client) == []
+
+
+@pytest.mark.second_tier
+def test_variables_keep_an_argument_that_may_mean_another_vm(client, host) -> None:
+    require_libvirt()
+    client.begin_async(OTHER, "snapshot", mask=["query"], labels={"name": "nightly"}).detach()
+    expected = {
+        "nightly": "nightly",
+        "1": "1",  # the id of the test driver's guest
+        "3" * 32: "3" * 32,
+        UUID.replace("-", ""): UUID,
+    }
+    assert list(twins.resolve_for_begin(client, [DIGITS]).guests.values()) == [TEST_DOMAIN]
+    script = "echo $DISTJOB_VM_1 $DISTJOB_VM_2 $DISTJOB_VM_3 $DISTJOB_VM_4"
+    arguments = (*expected, "--job", "query", "--", "sh", "-c", script)
+    assert process("run", *arguments, capture_output=True).stdout.split() == [*expected.values()]
+
+
+@pytest.mark.second_tier
+def test_a_guard_refuses_the_fence_of_a_script_after_a_job_on_the_uuid(client, host, tmp_path):
+    script = "sh", "-c", "echo $DISTJOB_VM $DISTJOB_FENCE"
+    result = process("run", "web-1", "--job", "modify", "--", *script, capture_output=True)
+    with Guard(tmp_path / "marks.db", volatile=True) as guard, client.begin(UUID, "modify") as job:
+        guard.admit(*result.stdout.split())
+        guard.admit(job.vm, job.fence)
+        with pytest.raises(StaleToken):
+            guard.admit(*result.stdout.split())
 
 
 def test_a_stored_job_under_a_spelling_takes_precedence(client: Client) -> None:
@@ -420,7 +479,7 @@ def test_another_user_than_root_also_asks_the_systems_daemon(default_daemon, tmp
     default_daemon(f"test:///$({is_system} && echo default || echo missing)")
     for user, expected in (0, None), (1000, TEST_DOMAIN):
         monkeypatch.setattr(os, "geteuid", lambda user=user: user)
-        assert virsh.uuid_of("test") == expected
+        assert virsh.find_guest("test") == (expected and (expected, True))
 
 
 @pytest.mark.second_tier
@@ -431,16 +490,59 @@ def test_a_name_that_is_the_id_of_another_guest_is_an_error(default_daemon, tmp_
     (tmp_path / "node").write_text(f"<node>{guest.format('web-1')}{guest.format(1)}</node>")
     default_daemon(f"test://{tmp_path}/node")
     with pytest.raises(BackendUnavailable, match="also the id of the guest 'web-1'"):
-        virsh.uuid_of("1")
+        virsh.find_guest("1")
 
 
 @pytest.mark.second_tier
-def test_the_default_daemon_resolves_a_name_but_no_id(client, default_daemon) -> None:
+def test_the_default_daemon_resolves_a_name(client, default_daemon) -> None:
     default_daemon("test:///default")
-    for name in ("1", "a b; list", "é"):  # the test driver's guest has the id 1
+    for name in ("2", "a b; list", "é"):
         assert list(twins.resolve_for_begin(client, [name])) == [name]
     assert invoke("hold", "test", "--reason", "new disk").exit_code == 0
     assert busy(client) == [TEST_DOMAIN, "test"]
+
+
+def define_guest(folder: Path, name: str) -> str:
+    """Return the URI of a test driver whose only guest has this name, the id 1, and `UUID`."""
+    text = "".join(f"&#{ord(char)};" for char in name)
+    (folder / "node").write_text(
+        f"<node><domain type='test'><name>{text}</name><uuid>{UUID}</uuid><memory>1</memory>"
+        "<os><type>hvm</type></os></domain></node>"
+    )
+    return f"test://{folder}/node"
+
+
+GUEST_NAMES = ["77", "--help", " a", "a ", "a\tb", "a\nb", "3" * 32, OTHER, f"{{{OTHER}}}"]
+ALIASES = ["1", "+1", "01", f"----{UUID.replace('-', '')}", UUID.replace("-", " ")]
+
+
+@pytest.mark.second_tier
+@pytest.mark.parametrize(
+    ("name", "argument"),
+    [*zip(GUEST_NAMES, GUEST_NAMES, strict=True), *(("a", x) for x in ALIASES)],
+)
+def test_a_hold_has_the_guest_that_virsh_finds(client, tmp_path, monkeypatch, name, argument):
+    if not (program := shutil.which("virsh")):
+        pytest.skip("virsh is not installed")
+    monkeypatch.setenv("LIBVIRT_DEFAULT_URI", uri := define_guest(tmp_path, name))
+    info = subprocess.check_output([program, "-c", uri, "dominfo", f"--domain={argument}"])
+    assert UUID.encode() in info
+    assert invoke("hold", "--reason", "x", "--", argument).exit_code == 0
+    assert {*busy(client)} == {argument, UUID}
+    assert (invoke("discard", UUID).exit_code, busy(client)) == (0, [])
+
+
+@pytest.mark.second_tier
+@pytest.mark.parametrize(("defined", "found"), [(None, None), (OTHER, None), (UUID, UUID)])
+def test_root_asks_the_default_daemon_about_a_uuid_only_if_it_is_another_guests_name(
+    default_daemon, tmp_path, monkeypatch, defined, found
+) -> None:
+    default_daemon(define_guest(tmp_path, OTHER))
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(virsh, "SOCKETS", tmp_path)
+    if defined:
+        (tmp_path / f"{OTHER}.xml").write_text(f"<uuid>{defined}</uuid>")
+    assert virsh.guest_named_as_uuid(OTHER) == found
 
 
 @pytest.mark.second_tier
@@ -468,10 +570,10 @@ def test_a_daemon_that_hangs_is_an_error(client, default_daemon, monkeypatch, co
 def test_libvirt_python_answers_without_virsh(tmp_path, monkeypatch) -> None:
     require_libvirt()
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert (virsh.uuid_of("test"), virsh.uuid_of("-web")) == (TEST_DOMAIN, None)
+    assert (virsh.find_guest("test").uuid, virsh.find_guest("-web")) == (TEST_DOMAIN, None)
     monkeypatch.setenv("LIBVIRT_DEFAULT_URI", f"test://{tmp_path}/missing.xml")
     with pytest.raises(BackendUnavailable, match="failed to connect"):
-        virsh.uuid_of("test")
+        virsh.find_guest("test")
 
 
 VARIABLES = ["VIRSH_DEFAULT_CONNECT_URI", "LIBVIRT_DEFAULT_URI"]
@@ -512,17 +614,17 @@ def test_a_chosen_daemon_that_may_exist_must_answer(
     choose_uri(uri)
     (tmp_path / folder).mkdir(parents=True, exist_ok=True)
     with pytest.raises(BackendUnavailable, match="neither virsh nor libvirt-python"):
-        virsh.uuid_of("test")
+        virsh.find_guest("test")
 
 
 def test_the_systems_uri_is_ignored_only_if_its_folders_are_known_to_be_missing(
     choose_uri, without_client, tmp_path
 ) -> None:
     choose_uri("qemu:///system")
-    assert virsh.uuid_of("test") is None
+    assert virsh.find_guest("test") is None
     (tmp_path / "etc").symlink_to("etc")  # unlike a permission, this loop also stops root
     with pytest.raises(BackendUnavailable):
-        virsh.uuid_of("test")
+        virsh.find_guest("test")
 
 
 @pytest.mark.second_tier
@@ -545,7 +647,7 @@ def test_the_variable_of_virsh_takes_precedence_for_a_name_and_a_source(tmp_path
     require_libvirt()
     monkeypatch.setenv("VIRSH_DEFAULT_CONNECT_URI", "test:///default")
     monkeypatch.setenv("LIBVIRT_DEFAULT_URI", f"test://{tmp_path}/missing.xml")
-    assert virsh.uuid_of("test") == TEST_DOMAIN
+    assert virsh.find_guest("test").uuid == TEST_DOMAIN
     assert idle_host_of(TEST_DOMAIN) is not None
 
 
@@ -553,6 +655,7 @@ def test_doctor_reports_a_stored_job_that_only_has_a_misspelled_uuid(client) -> 
     assert invoke("hold", TEST_DOMAIN.upper(), "--reason", "x").exit_code == 0
     assert "do not exclude" not in invoke("doctor").stdout
     client.discard(TEST_DOMAIN)
+    leave_only_the_name(client, TEST_DOMAIN.upper())
     result = invoke("doctor")
     assert (result.exit_code, f"{TEST_DOMAIN.upper()!r} do not exclude" in result.stdout) == (
         1,
