@@ -14,10 +14,11 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from distjob import Client, connect
+from distjob import AsyncJob, Client, connect
 from distjob._util import clock
 from distjob.config import load, open_backend
 from distjob.placement.host import Host
+from distjob.placement.twins import Targets, begin_async_jobs
 from distjob.serve.middleware import SECURITY_HEADERS
 from support.fixtures.serve import TOKEN, ServeProcess, run_serve
 from support.leases import keep
@@ -181,6 +182,21 @@ def test_evict_removes_a_job_and_discard_needs_an_ownerless_one(
     backup.detach()
     assert server.request("/v1/discard", {"vm": "vm"}, token=TOKEN).status == 200
     assert jobs.status("vm").idle
+
+
+@pytest.mark.parametrize("by_uuid", [False, True])
+def test_discard_frees_both_names_of_a_guest(
+    jobs: Client, server: ServeProcess, by_uuid: bool
+) -> None:
+    names = "guest", "33333333-3333-3333-3333-333333333333"
+    labels = Targets(names[:1])
+    labels.add_twins(*names, is_certain=True)
+    leases = begin_async_jobs(jobs, labels, AsyncJob.BACKUP, orphaning=labels, api="", wait=0)
+    for lease in leases.values():
+        lease.detach()
+    body = {"vm": names[by_uuid], "ticket": leases[names[by_uuid]].ticket}
+    assert server.request("/v1/discard", body, token=TOKEN).status == 200
+    assert all(jobs.status(vm).idle for vm in names)
 
 
 def test_invalid_requests_get_a_4xx_status(server: ServeProcess) -> None:

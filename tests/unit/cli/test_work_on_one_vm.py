@@ -56,7 +56,8 @@ NAMES = {
 @pytest.fixture(autouse=True)
 def namespace(client, config, monkeypatch) -> None:
     monkeypatch.setenv("DISTJOB_CONFIG", str(config))
-    monkeypatch.setattr(virsh, "find_guest", {"in-libvirt": virsh.Guest(UUID, True)}.get)
+    guests = {"in-libvirt": virsh.Guest(UUID, has_the_name=True)}
+    monkeypatch.setattr(virsh, "find_guest", guests.get)
     Host(client, "a").start(UUID, "web-1")
     client.begin_async(BYSTANDER, "backup", labels={"name": "in-label"}).detach()
 
