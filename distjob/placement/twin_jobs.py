@@ -100,7 +100,7 @@ class Twins(Extension):
             ) from error
 
 
-class MayHaveMainJob(WrongJob):
+class MayHaveMainJob(Exception):
     """The clients' first attempt to adopt has found a job on a guest's name; see `redirect`."""
 
 
