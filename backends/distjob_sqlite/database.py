@@ -69,8 +69,8 @@ class Database(SqliteFile):
 
     application_id = 0x446A6F62  # "Djob"
     # With NORMAL, a killed process loses nothing, because the kernel has its writes. A host crash
-    # may lose the last commits. But it also ends all sessions, because the boot id changes, and
-    # later versions are still larger, because they follow the wall clock.
+    # may lose the commits since the last `sync`. But it also ends all sessions, because the boot id
+    # changes, and later versions are still larger, because they follow the wall clock.
     synchronous = "NORMAL"
     layout = _LAYOUT
     reserve_bytes = 2**19  # free space kept inside the file, for writes on a full disk
@@ -87,6 +87,23 @@ class Database(SqliteFile):
         super().__init__(path, timeout)
         self.real_path = Path(os.path.realpath(path))
         """The path without symbolic links, so that all processes agree on the files next to it."""
+
+    def sync(self) -> None:
+        """Make all commits so far survive a power cut.
+
+        ``PRAGMA synchronous = FULL`` would hold the write lock during the sync, and so delay all
+        other jobs and renewals. SQLite has no locks on the WAL, so this process may open it.
+        """
+        try:
+            wal = os.open(f"{self.real_path}-wal", os.O_RDONLY)
+            try:
+                getattr(os, "fdatasync", os.fsync)(wal)  # macOS has only fsync
+            finally:
+                os.close(wal)
+        except FileNotFoundError:
+            pass  # A fork has closed the last connection, whose checkpoint has synced the file.
+        except OSError as error:
+            raise self.make_error(FileFault.DISK, str(error), unanswered=True) from error
 
     def change_marker(self) -> tuple[int, int]:
         """Return a value that differs from the last one if another connection may have written."""

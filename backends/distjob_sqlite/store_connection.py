@@ -14,6 +14,8 @@
 - *Settling* cancels the unfinished commits of an *author* (the session that writes). Commits run in
   the client's own process. After ``settle``, one that is still waiting for the connection fails
   with `Settled`.
+- *Syncs*: a write waits for the disk only if its value is `Marked.replicated`, if it deletes a
+  value of a range, or if it changes the stage.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ from distjob.store import (
     Committed,
     Entry,
     Gone,
+    Marked,
     Reply,
     Settled,
     Stale,
@@ -51,8 +54,8 @@ from distjob_sqlite.subscription import SqliteSubscription, decode_vm_name
 
 T = TypeVar("T")
 
-_VALUES_LANE, _SESSIONS_LANE = "values", "sessions"
-"""Separate lanes of `Runtime.run_blocking`, so that commits cannot delay a renewal."""
+_VALUES_LANE, _SESSIONS_LANE, _SYNC_LANE = "values", "sessions", "sync"
+"""The lanes of `Runtime.run_blocking`. Commits cannot delay a renewal, nor syncs a commit."""
 _PAGE_SIZE = 200
 
 _SELECT_EXPIRED_OR_FOREIGN = "SELECT id, boot FROM session WHERE boot <> ? OR deadline <= ?"
@@ -108,6 +111,8 @@ class SqliteStoreConnection:
         self._clock_name = clock_name
         self._foreign_sessions = ForeignSessions(clock_name)
         self._settling = Settling()
+        self._unsynced: set[object] = set()
+        """One item for each write that needs a sync, from its start until a sync has succeeded."""
 
     # Sessions
 
@@ -158,6 +163,10 @@ class SqliteStoreConnection:
         await self._runtime.run_blocking(
             lambda: self.database.query("SELECT 1"), lane=_SESSIONS_LANE
         )
+        # The caller will trust what it reads next, even if the sync has failed or was cancelled.
+        if writes := set(self._unsynced):
+            await self._runtime.run_blocking(self.database.sync, lane=_SYNC_LANE)
+            self._unsynced -= writes
 
     async def remaining(self, sessions: Collection[str]) -> Mapping[str, float]:
         def select(
@@ -224,6 +233,8 @@ class SqliteStoreConnection:
         self, vm: str, expected: int, value: bytes | None, author: str, wake: Collection[str]
     ) -> Reply:
         mark, name = self._settling.mark(author), vm.encode()
+        must_sync = isinstance(value, Marked) and value.replicated
+        value = None if isinstance(value, Marked) and value.transient else value
 
         def write(conn: sqlite3.Connection) -> Reply:
             state = self._read_write_state(conn, name, expected, author, mark)
@@ -253,7 +264,18 @@ class SqliteStoreConnection:
                 notify.signal(self.database.real_path, wake)
             return reply
 
+        if must_sync:
+            return await self._write_and_sync(commit)
         return await self._runtime.run_blocking(commit, lane=_VALUES_LANE)
+
+    async def _write_and_sync(self, write: Callable[[], T]) -> T:
+        """Call ``write``, and wait for the disk unless its reply says that nothing was changed."""
+        self._unsynced.add(item := object())
+        reply = await self._runtime.run_blocking(write, lane=_VALUES_LANE)
+        if not isinstance(reply, Stale | Gone | Settled):
+            await self._runtime.run_blocking(self.database.sync, lane=_SYNC_LANE)
+        self._unsynced.discard(item)
+        return reply
 
     async def append(self, vm: str, line: bytes, author: str) -> Versioned | Gone | Settled:
         mark, name = self._settling.mark(author), vm.encode()
@@ -351,6 +373,8 @@ class SqliteStoreConnection:
             conn.execute("UPDATE meta SET version = ?", (state.next_version,))
             return Committed(version=state.next_version)
 
+        if value is None or (isinstance(value, Marked) and value.replicated):
+            return await self._write_and_sync(lambda: self.database.write(commit))
         return await self._runtime.run_blocking(
             lambda: self.database.write(commit), lane=_VALUES_LANE
         )
@@ -369,7 +393,7 @@ class SqliteStoreConnection:
         def advance(conn: sqlite3.Connection) -> None:
             migration.advance(conn, self._namespace, stage)
 
-        await self._runtime.run_blocking(lambda: self.database.write(advance), lane=_VALUES_LANE)
+        await self._write_and_sync(lambda: self.database.write(advance))
 
     async def _query(self, statement: str, *values: object) -> list[Any]:
         """Return all rows of a SELECT whose first parameter is the namespace."""

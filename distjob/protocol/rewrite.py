@@ -67,12 +67,12 @@ def commit_value(
 
 
 def replicated(state: ClientState, value: bytes) -> bytes:
-    """Mark ``value`` so that its commit survives a failover.
+    """Mark ``value`` so that its commit survives a failover or a power cut.
 
     A store that can lose writes (``state.pauses``) recovers by granting no jobs until the lost
     leases have expired. That does not cover a value that never expires.
     """
-    if not state.pauses:
+    if not (state.pauses or state.syncs):
         return value
     marked = Marked(value)
     marked.replicated = True
