@@ -60,7 +60,8 @@ class Redirection:
     def apply(self, named: Settings) -> Settings:
         """Return the settings to use in place of those that a program has named."""
         if named.section == self.settings.section:  # the test may have varied its settings
-            return replace(named, namespace=self._namespace_for(named.namespace))
+            namespace = self._namespace_for(named.namespace)
+            return replace(named, namespace=namespace, disposable=self.settings.disposable)
         changes = {key: value for key, value in asdict(self.settings).items() if key in self._keys}
         return replace(named, **changes)
 

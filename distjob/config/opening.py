@@ -9,7 +9,13 @@ from typing import Any
 from distjob._util.exhaustion import naming_limits
 from distjob._util.extras import missing_extra
 from distjob.backend import Backend
-from distjob.backend.identity import Identity, RequiredIdentity, Write
+from distjob.backend.identity import (
+    DisposableIdentity,
+    FirstIdentity,
+    Identity,
+    RequiredIdentity,
+    Write,
+)
 from distjob.backend.runtime import run_sync
 from distjob.backend.threads import Threads
 from distjob.backend.wrappers import Blocking, opened, translate_errors
@@ -39,14 +45,15 @@ def identities_of(settings: Settings, write: Write = "never") -> list[Identity]:
     """Return the `Identity` of each shard, for one client."""
     if settings.store_id and not backends.find(settings.backend).identifies:
         raise ConfigError(f"store_id: {NO_IDENTITY.format(settings.backend)}")
-    kind = RequiredIdentity if write == "never" and needs_init(settings) else Identity
+    kind: type[Identity]
+    if settings.disposable:
+        kind = DisposableIdentity
+    elif write == "never":  # any client but ``distjob init``
+        kind = FirstIdentity if settings.backend == "sqlite" else RequiredIdentity
+    else:
+        kind = Identity
     first = kind(settings.namespace, settings.session.ttl, settings.store_id, write)
     return [first, *(first.sibling() for _ in range(shards_of(settings) - 1))]
-
-
-def needs_init(settings: Settings) -> bool:
-    """Return whether only ``distjob init`` may create the namespace."""
-    return settings.backend != "sqlite" and not settings.disposable
 
 
 def open_backend(settings: Settings, shard: int = 0, identity: Identity | None = None) -> Store:

@@ -91,7 +91,7 @@ class Common(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         msgspec.Meta(
             description="For a throw-away store, as in CI: create a missing namespace without "
             "`distjob init`. A store that has lost its data then grants every job again. It has no "
-            "effect on SQLite, or together with `store_id`.",
+            "effect together with `store_id`.",
         ),
     ] = False
     controller: Annotated[

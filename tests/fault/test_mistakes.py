@@ -153,6 +153,12 @@ MISTAKES = {
         MISSING,
         SERVERS,
     ),
+    "mistyped namespace in a file": Mistake(
+        lambda settings: Request(settings | {"namespace": settings["namespace"] + "x"}),
+        "has the namespace .*, but not",
+        ("sqlite",),
+        tuple(each for each in INTERFACES if each is not tooz),  # tooz needs no init on SQLite
+    ),
     "wrong database": Mistake(other_database, MISSING, ("redis",)),
     "emptied store": Mistake(Request, MISSING, SERVERS),
     "no settings": Mistake(lambda _: Request(None), "store|sqlite.path", ("sqlite", "redis")),

@@ -411,7 +411,8 @@ def test_header_changes_if_another_namespace_is_served_at_the_same_address(
         page.get(server.url)
         until(lambda: text(page, "#namespace") == "staging")
         click_when_present(page, "#account:not([hidden])")
-    with run_serve(settings | {"namespace": "prod"}, quick_folder, "--port", str(server.port)):
+    other = settings | {"namespace": "prod", "disposable": True}
+    with run_serve(other, quick_folder, "--port", str(server.port)):
         until(lambda: text(page, "#namespace") == "prod")
         assert not find(page, "#dialog").get_property("open")
 

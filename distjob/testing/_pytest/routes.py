@@ -30,6 +30,7 @@ class FileRoute:
             "backend": "sqlite",
             "sqlite": {"path": str(self._link)},
             "namespace": f"test-{secrets.token_hex(8)}",
+            "disposable": True,
         }
 
     @contextmanager
