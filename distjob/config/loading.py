@@ -65,6 +65,9 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
     files and ``sqlite.path`` start at the directory of the settings file, or at the current
     directory for a mapping. A TLS file that exists in the current directory comes first.
 
+    In a file without ``store_id``, ``sqlite.path`` must be the same for every reader. It cannot
+    have a variable or ``~``, and cannot be relative if the file is linked into another directory.
+
     The settings must name a store: there is no default.
 
     Args:
@@ -160,6 +163,7 @@ def _load(
         struct = backends.find(common.backend).settings
         built[common.backend] = builder.build(Node({}, root.line), struct, common.backend)
     section = built[common.backend]
+    builder.check_shared_paths(common.backend, common.store_id)
     if common.store_id and not backends.find(common.backend).identifies:
         raise origin.error("store_id", root.line_of("store_id"), NO_IDENTITY.format(common.backend))
     section = _fit_to_ttl(common, section, sections.get(common.backend))
@@ -228,12 +232,12 @@ def section_of(settings: Settings) -> Any:
 def read_source(source: object) -> tuple[Origin, Node]:
     """Parse a file, a URL, a mapping or None. Return its origin, for errors, and its tree."""
     if source is None or isinstance(source, Mapping):
-        origin = Origin("settings", Path())
+        origin = Origin("settings")
         return origin, read_python({} if source is None else source, origin)
     if isinstance(source, str):
         source = plain_text(source)
     if isinstance(source, str) and split_url(source):
-        origin = Origin("store URL", Path())
+        origin = Origin("store URL")
         return origin, read_python(url_to_mapping(source), origin)
     if not isinstance(source, str | os.PathLike) or isinstance(fspath := os.fspath(source), bytes):
         raise ConfigError(
@@ -242,7 +246,7 @@ def read_source(source: object) -> tuple[Origin, Node]:
         )
     fspath = path_without_line_end(fspath)
     path = Path(fspath)
-    origin = Origin(fspath, path.parent)
+    origin = Origin(fspath, path)
     try:
         with path.open("rb") as file:
             data = file.read(_MAX_FILE_BYTES + 1)

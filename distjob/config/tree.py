@@ -53,9 +53,19 @@ class Node(msgspec.Struct, kw_only=False):
 class Origin:
     """The origin of settings: a name for error messages, and the base of relative paths."""
 
-    def __init__(self, name: str, folder: Path) -> None:
+    def __init__(self, name: str, file: Path | None = None) -> None:
         self.name = redacted(name)  # The name may be a URL with a password.
-        self.folder = folder
+        self.file = file
+        self.folder = file.parent if file else Path()
+
+    def has_other_folder(self) -> bool:
+        """Return whether a link lets another reader find the settings file in another folder."""
+        if self.file is None:
+            return False
+        target = self.file.resolve()
+        return target.parent != self.folder.resolve() or (
+            target.is_file() and target.stat().st_nlink > 1
+        )
 
     def error(self, path: str, line: int, text: str) -> ConfigError:
         """Return a `ConfigError` of the form "name:line: path: text".

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import re
 import socket
@@ -172,8 +171,8 @@ def test_placement_uses_the_store_of_the_hook_unless_one_is_named(command, tmp_p
         assert invoke(*options, "placement", *command.split()).exit_code == 0
         return {file.stem for file in tmp_path.rglob("*.db")}
 
-    (config := tmp_path / "distjob.yaml").write_text(json.dumps({"sqlite": {"path": "${FILE}"}}))
-    (hook := tmp_path / "distjob.conf").write_text(f"DISTJOB_CONFIG='{config}'\nFILE=hook.db\n")
+    (config := tmp_path / "distjob.yaml").write_text("sqlite: {path: hook.db}\nnamespace: ${SITE}")
+    (hook := tmp_path / "distjob.conf").write_text(f"DISTJOB_CONFIG='{config}'\nSITE=a\n")
     monkeypatch.setattr(placement, "SETTINGS_FILE", hook)
     assert stores_after("--store", f"sqlite://{tmp_path}/named.db") == {"named"}
     assert stores_after() == {"named", "hook"}

@@ -33,6 +33,61 @@ def test_relative_path_is_relative_to_the_settings_file(
     assert load(settings).section.path == str(settings.with_name("jobs.db"))
 
 
+@pytest.fixture
+def shared(tmp_path, monkeypatch):
+    """Provide the path of a settings file, in a folder beside the empty folder "release"."""
+    monkeypatch.setenv("STATE", str(tmp_path))
+    for folder in "shared", "release":
+        (tmp_path / folder).mkdir()
+    for name, text in {"absolute": "/srv/jobs.db", "home": "~/jobs.db", "relative": "a.db"}.items():
+        (tmp_path / name).write_text(text)
+    (file := tmp_path / "shared" / "distjob.yaml").touch()
+    return file
+
+
+@pytest.mark.parametrize(
+    ("key", "link", "problem"),
+    [
+        ("path: ~/jobs.db", None, "home directory"),
+        ("path: '${STATE}/jobs.db'", None, "variable STATE"),
+        ("path_file: ../home", None, "home directory"),
+        ("path_file: '${STATE}/absolute'", None, "variable STATE"),
+        ("path: jobs.db", Path.symlink_to, "linked"),
+        ("path: jobs.db", Path.hardlink_to, "linked"),
+        ("path_file: ../absolute", Path.symlink_to, "linked"),
+        ("path_file: FOLDER/relative", Path.symlink_to, "linked"),
+    ],
+)
+def test_path_that_depends_on_the_reader_is_refused_if_it_can_give_two_stores(
+    tmp_path, shared, key, link, problem
+):
+    file = tmp_path / "release" / "distjob.yaml" if link else shared
+    if link:
+        link(file, shared)
+    section = f"sqlite: {{{key.replace('FOLDER', str(tmp_path))}}}\n"
+    shared.write_text(section)
+    with pytest.raises(ConfigError, match=f"yaml:1: sqlite.path.*{problem}.*absolute path"):
+        load(file)
+    for harmless in "backend: memory", "store_id: 0b0e7c1e-5a55-4a0e-9d43-3f1c2b6a7d10":
+        shared.write_text(section + harmless)
+        load(file)
+
+
+@pytest.mark.parametrize("path", ["/srv/jobs.db", "~root/jobs.db", "/srv/$${STATE}.db"])
+def test_linked_settings_file_can_have_a_path_that_is_the_same_for_all(tmp_path, shared, path):
+    shared.write_text(f"sqlite: {{path: '{path}'}}")
+    (link := tmp_path / "release" / "distjob.yaml").symlink_to(shared)
+    assert load(link).section.path == path.replace("$$", "$")
+
+
+def test_relative_path_is_accepted_through_links_that_keep_its_folder(tmp_path, shared):
+    shared.write_text("sqlite: {path: jobs.db}")
+    (tmp_path / "current").symlink_to(shared.parent)
+    shared.with_name("alias.yaml").symlink_to(shared)
+    path = load(tmp_path / "current" / "alias.yaml").section.path
+    assert Path(path).resolve() == shared.with_name("jobs.db").resolve()
+
+
 def test_path_in_the_home_of_an_unknown_user_is_rejected() -> None:
     with pytest.raises(ConfigError, match="cannot find the home directory"):
         connect({"sqlite": {"path": "~no such user/jobs.db"}})
