@@ -70,7 +70,7 @@ def history(vm: str, at: str | None, since: str | None, json_: bool, source: Sou
     is "ended" when it has given the job back, which does not mean that it has succeeded. It is
     "orphaned" if its process died, and "lost" if the job was evicted during the step. A step that
     has reached its time limit is "detached", with that reason, until the next step begins. With the
-    history off, only the operations and the present jobs are shown.
+    history off, only accepted, reserved and present jobs are shown.
 
     On a terminal, the column "time" is the time of the request. If stdout is not a terminal, the
     output is tab-separated, for scripts.

@@ -37,7 +37,7 @@ def sweep(source: Source) -> None:
 
     The command is needed only if all your controllers exit within two minutes, because running ones
     sweep by themselves. It also removes the histories that have expired, and prints their number.
-    So run it daily if such controllers record a history or use reservations.
+    So run it daily if such controllers record a history, or accept or reserve jobs.
 
     Exit code: 0, even if there was nothing to remove.
     """

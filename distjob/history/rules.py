@@ -233,7 +233,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     enabled: bool = False
     """Whether this client has the ``history`` setting, or another one has recorded jobs of the VM.
 
-    The entries of reservations do not count, because every client writes them.
+    The entries of accepted and reserved jobs do not count, because every client writes them.
     """
 
 
@@ -295,8 +295,8 @@ def is_reservation(entry: HistoryEntry) -> bool:
 
 
 def records_jobs(entries: Iterable[HistoryEntry]) -> bool:
-    """Return whether ``entries`` show that the history is on. Reservations are always recorded."""
-    return not all(map(is_reservation, entries))
+    """Return whether ``entries`` show that the history is on. An `accepted_entry` does not."""
+    return not all(map(is_accepted, entries))
 
 
 def last_step_of(entry: HistoryEntry) -> int:

@@ -24,7 +24,6 @@ from typing import Any, NamedTuple, Protocol
 from distjob._util.durations import Seconds, check_hold
 from distjob.drivers import arguments
 from distjob.errors import BadRequest, ClientClosed, DistjobError, LeaseLost, NotOwner, WrongJob
-from distjob.history.protocol import buffer_of
 from distjob.limits import protocol as limits_ops
 from distjob.protocol.state import ClientState
 from distjob.rules.job_names import parse_enum
@@ -160,8 +159,6 @@ class Worker:
     async def run(self) -> None:
         """Start attempts until the worker is stopped."""
         runtime, scan_at = self._runtime, 0.0
-        if buffer_of(self._state) is None:
-            log.warning("the history is off, so outcomes are not kept; set 'history: true'")
         try:
             while not runtime.is_stopping():
                 await self._release_hung()

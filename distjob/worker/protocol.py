@@ -1,8 +1,9 @@
 """Accept a job, change its `Acceptance`, and write and read its outcome.
 
-The history has one entry for an accepted job as a whole, under the ticket that `accept` returned.
-A worker writes the outcome into that entry *before* it ends the job, and a reader reads the VM's
-record *before* the history. So a job is always found in one of them.
+The history has one entry for an accepted job as a whole, under the ticket that `accept` returned,
+with or without the ``history`` setting. A worker writes the outcome into that entry *before* it
+ends the job, and a reader reads the VM's record *before* the history. So a job is always found in
+one of them.
 
 A store that can lose writes (``state.pauses``) also shows writes that its replicas lack. So a
 ticket or an outcome that a call has only *found* is replicated before the call returns it.
@@ -226,9 +227,8 @@ def _report_acceptance(state: ClientState, held: HeldJob, ticket: str) -> Op[Non
     """Create the job's entry, by which a reader tells a removed job from an unknown ticket."""
     fields = {"token": held.token, "reason": "accepted for a worker"}
     entry = accepted_entry(held.ticket, ticket, state.clock.wall(), Outcome.DETACHED, **fields)
-    if history.buffer_of(state) is not None:
-        with suppress(DistjobError, SessionEnded):  # the job is accepted, and its worker reports
-            yield from history.write_now(state, held.session, held.key.name, [entry])
+    with suppress(DistjobError, SessionEnded):  # the job is accepted, and its worker reports
+        yield from history.write_now(state, held.session, held.key.name, [entry])
 
 
 def _find_key(state: ClientState, vm: str, ticket: str) -> Op[str | None]:
@@ -245,7 +245,7 @@ def known_tickets(state: ClientState, vm: str) -> Op[list[str]]:
         state.set_deadline(state.clock.monotonic() + 2 * GRACE)
         present = yield from _present_ticket(state, vm)
         entries = yield from history.read_entries(state, vm)
-        return [present, *(entry.ticket for entry in entries or ())]
+        return [present, *(entry.ticket for entry in entries)]
 
     return with_retries(state, read)
 
@@ -421,7 +421,7 @@ def has_outcome(state: ClientState, vm: str, ticket: str) -> Op[bool]:
     """Return whether a worker has written the job's outcome, and so only its end is missing."""
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     entries = yield from history.read_entries(state, vm)
-    found = any(entry.ticket == ticket and is_final(entry) for entry in entries or ())
+    found = any(entry.ticket == ticket and is_final(entry) for entry in entries)
     if found and state.pauses:
         yield from _confirm_outcome(state, vm, ticket)
     return found
@@ -483,11 +483,6 @@ def _read_outcome(state: ClientState, vm: str, ticket: str) -> Op[tuple[JobOutco
     while True:
         state.set_deadline(state.clock.monotonic() + 2 * GRACE)
         entries = yield from with_retries(state, lambda: history.read_entries(state, vm))
-        if entries is None:
-            raise ConfigError(
-                f"VM {vm!r}: no accepted job has the ticket {ticket!r:.60} now, and outcomes are"
-                " not kept because the history is off; set 'history: true' for every controller"
-            )
         entry = next((each for each in entries if each.ticket == ticket), None)
         if entry is None or ticket_kind(ticket) != "accepted":
             raise WrongJob(

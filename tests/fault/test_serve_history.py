@@ -486,7 +486,7 @@ def test_reservation_is_shown_while_the_history_is_off(
     find(page, ".bar").click()
     save_screenshot(page, "history-reserved-off")
     assert texts(page, "#rows td:last-child") == ["ended: the end after step 0"]
-    assert text(page, "#notes").startswith("The history is off, so only present jobs and reserv")
+    assert text(page, "#notes").startswith("The history is off, so only present, accepted and")
     assert "null" not in text(page, "#details")
 
 

@@ -51,7 +51,7 @@ function show(body) {
   data = { ...body, entries, joined: joinAccepted(entries) };
   const scope = body.until !== null ? ` from ${period(body.since, body.until)}` : body.since !== null ? ` since ${dateTime(body.since)}` : "";
   const notes = [
-    !body.enabled && "The history is off, so only present jobs and reservations are shown. To record all jobs and steps, add history: {keep: 200, max_age: 30d} to the settings of the controllers.",
+    !body.enabled && "The history is off, so only present, accepted and reserved jobs are shown. To record all jobs and steps, add history: {keep: 200, max_age: 30d} to the settings of the controllers.",
     body.removed_until !== null && `Entries up to ${dateTime(body.removed_until)} were removed as too old or too many.`,
     ...body.gaps.map(describeGap),
   ];

@@ -26,7 +26,7 @@ GUEST = """<domain type='qemu' xmlns:qemu='http://libvirt.org/schemas/domain/qem
 <devices><controller type='usb' model='none'/><memballoon model='none'/></devices>
 <qemu:commandline><qemu:arg value='-device'/>
 <qemu:arg value='loader,file={memory},addr=0x1000000,force-raw=on'/></qemu:commandline></domain>"""
-SETTINGS = {"history": True, "limits": {"*/out": 2, "*/in": 2}}
+SETTINGS = {"limits": {"*/out": 2, "*/in": 2}}
 
 
 def start(stack: ExitStack, command: list, **options: object) -> subprocess.Popen:

@@ -1,3 +1,2 @@
 sqlite: {path: jobs.db}  # for several hosts, use a server: see docs/howto/quickstart.md
 limits: {"*/out": 2, "*/in": 2}
-history: true  # keeps the outcomes

@@ -30,6 +30,29 @@ pytestmark = pytest.mark.usefixtures("short_intervals")
 
 
 @on_each_store
+def test_releases_finish_and_read_each_others_jobs_without_the_history(settings, old):
+    settings["history"] = False
+    with distjob.connect(settings) as jobs:
+        ticket = worker.accept(jobs, "new", "backup", key="k")
+        old(f"""{OLD_WORKER}
+            stop = when(lambda: jobs.status("new").idle)
+            worker.run(jobs, dict(backup=lambda job: None), stop=stop)
+            assert worker.outcome(jobs, "new", {ticket!r}).state == "done"
+            assert worker.accept(jobs, "new", "backup", key="k") == {ticket!r}
+            assert worker.accept(jobs, "old", "backup", key="k") == {ticket!r}
+        """)
+        assert ending(jobs, "new", ticket)[0] == "done"
+        with Worker("blocking", settings, {"backup": nothing}):
+            assert ending(jobs, "old", ticket)[0] == "done"
+        old(f"""
+            from distjob import worker
+            assert worker.outcome(jobs, "old", {ticket!r}).state == "done"
+            assert worker.accept(jobs, "old", "backup", key="k") == {ticket!r}
+        """)
+        assert jobs.list() == []
+
+
+@on_each_store
 def test_jobs_stay_accepted_when_the_release_changes_their_records(settings, old):
     handled = []
 

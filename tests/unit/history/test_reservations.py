@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 from msgspec.structs import replace
 
-from distjob import Client, ConfigError, HistoryEntry, Outcome, RecordError, StepRefused, worker
+from distjob import Client, HistoryEntry, Outcome, RecordError, StepRefused, worker
 from distjob._util import clock
 from distjob._util.keys import HISTORIES
 from distjob.config import HistorySettings
@@ -84,14 +84,13 @@ def test_plain_job_sends_the_same_requests_after_a_reservation(server):
         assert requests_of_a_job() == before != []
 
 
-def test_outcome_of_an_accepted_job_still_reports_that_the_history_is_off(server):
+def test_client_without_the_setting_stores_one_entry_for_each_accepted_or_reserved_job(server):
     with Client(MemoryStore(server)) as jobs:
         reservation = run_operation(jobs)
         accepted = worker.accept(jobs, "vm", "backup")
         jobs.discard("vm")
-        with pytest.raises(ConfigError, match="the history is off"):
-            worker.outcome(jobs, "vm", accepted)
-    assert [entry.ticket for entry in stored_histories(server)["vm"].entries] == [reservation]
+    stored = stored_histories(server)["vm"].entries
+    assert {entry.ticket for entry in stored} == {reservation, accepted}
 
 
 class SmallValues(MemoryStore):

@@ -12,7 +12,6 @@ import distjob
 from distjob import (
     BackendUnavailable,
     BadRequest,
-    ConfigError,
     JobTimeout,
     OutcomeUnknown,
     WrongJob,
@@ -259,13 +258,22 @@ def test_outcome_retries_an_outage_only_within_its_wait(jobs):
         worker.outcome(jobs, "vm", ticket)
 
 
-def test_outcome_says_that_the_history_is_off(settings):
+def test_key_and_outcome_of_a_removed_job_are_kept_without_the_history(settings):
     with distjob.connect(settings | {"history": False}) as jobs:
-        ticket = worker.accept(jobs, "vm", "backup")
-        assert worker.outcome(jobs, "vm", ticket).state == "waiting"
+        ticket = worker.accept(jobs, "vm", "backup", key="k")
         jobs.discard("vm")
-        with pytest.raises(ConfigError, match="the history is off; set 'history: true'"):
-            worker.outcome(jobs, "vm", ticket)
+        assert worker.accept(jobs, "vm", "backup", key="k") == ticket
+        assert worker.outcome(jobs, "vm", ticket).state == "aborted"
+        history = jobs.history("vm")
+        assert ([entry.ticket for entry in history.entries], history.enabled) == ([ticket], False)
+
+
+def test_key_of_a_job_that_an_operator_has_ended_is_kept_without_the_history(settings):
+    with distjob.connect(settings | {"history": False}) as jobs:
+        ticket = worker.accept(jobs, "vm", "backup", key="k")
+        jobs.adopt("vm", "backup").end()
+        assert worker.accept(jobs, "vm", "backup", key="k") == ticket
+        assert jobs.status("vm").idle
 
 
 def test_unknown_ticket_is_refused(jobs):

@@ -11,7 +11,6 @@ import distjob
 from distjob import (
     BackendUnavailable,
     BadRequest,
-    ConfigError,
     JobFailed,
     JobTimeout,
     LeaseLost,
@@ -200,12 +199,6 @@ def test_delegate_needs_an_accepted_job_on_another_vm_and_a_history(settings, jo
     ):
         delegate(job)
     with adopted(jobs, "vm") as job, pytest.raises(BadRequest, match="for other VMs"):
-        delegate(job)
-    with (
-        distjob.connect(settings | {"history": False}) as client,
-        adopted(client) as job,
-        pytest.raises(ConfigError, match="history"),
-    ):
         delegate(job)
 
 

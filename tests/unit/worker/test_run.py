@@ -78,6 +78,23 @@ def test_outcome_is_in_the_store_before_the_job_ends(jobs, start, monkeypatch):
     assert [e.outcome for e in states.get(timeout=WAIT) if e.ticket == ticket] == ["ended"]
 
 
+def test_repeated_request_and_delegation_need_no_history_setting(settings, start):
+    runs, off = [], {"history": False}
+
+    async def drain(job):
+        await do(module_for(job).delegate(job, "backup", {"vm": None}))
+
+    async def back_up(job):
+        runs.append(job.vm)
+
+    start({"maintenance": drain, "backup": back_up}, off)
+    with distjob.connect(settings | off) as jobs:
+        for _ in range(2):
+            ticket = worker.accept(jobs, "host", "maintenance", key="k")
+            assert ending(jobs, "host", ticket) == ("done", None, None)
+    assert runs == ["vm"]
+
+
 def test_job_whose_outcome_is_written_is_ended_without_another_run(jobs, start, monkeypatch):
     runs = []
 
