@@ -28,7 +28,6 @@ after any of its lines. A *step* is a part of a handler whose result is stored, 
     stop.py       decide when a stop interrupts a handler
     attempt.py    what a worker does with one job that it has adopted
     loop.py       chooses and adopts jobs
-    executor.py   finds the calls that an asyncio handler runs in threads
     delays.py     finds out whether a handler has blocked its event loop
     blocking.py   the functions for threads
     aio.py        the functions for asyncio

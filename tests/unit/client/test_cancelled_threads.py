@@ -1,4 +1,4 @@
-"""On asyncio, a call in a thread keeps its job if, and only if, its wait was cancelled."""
+"""On asyncio, a call in a thread keeps its job if, and only if, the block has awaited it."""
 
 from __future__ import annotations
 
@@ -84,6 +84,23 @@ async def cancelled_in_a_child_task(block, change):
         child.cancel()
 
 
+async def beside_an_error_in_gather(block, change):
+    async def fail():
+        await until_async(change.started.is_set)
+        raise OSError
+
+    with suppress(OSError):
+        async with block:
+            await asyncio.gather(asyncio.to_thread(change), fail())
+
+
+async def timed_out_in_wait(block, change):
+    async with block:
+        child = asyncio.create_task(asyncio.to_thread(change))
+        await until_async(change.started.is_set)
+        await asyncio.wait([child], timeout=0)
+
+
 def run(scenario):
     async def main():
         server = MemoryServer()
@@ -103,10 +120,17 @@ def run(scenario):
 
 @pytest.mark.parametrize("closes", [False, True], ids=["open", "closed"])
 @pytest.mark.parametrize(
-    "cancel", [cancelled_from_outside, timed_out_inside, cancelled_in_a_child_task]
+    "cancel",
+    [
+        cancelled_from_outside,
+        timed_out_inside,
+        cancelled_in_a_child_task,
+        beside_an_error_in_gather,
+        timed_out_in_wait,
+    ],
 )
 @pytest.mark.parametrize("block", BLOCKS.values(), ids=BLOCKS)
-def test_job_stays_until_the_thread_of_a_cancelled_wait_returns(block, cancel, closes):
+def test_job_stays_until_the_thread_that_it_has_awaited_returns(block, cancel, closes, caplog):
     async def scenario(jobs, other, change):
         async with block(jobs):
             held = await holders(other)
@@ -114,6 +138,7 @@ def test_job_stays_until_the_thread_of_a_cancelled_wait_returns(block, cancel, c
         if closes:
             await jobs.close()
         assert await holders(other) == held
+        assert "stays held until its calls in threads have returned: Change" in caplog.text
 
         change.finish.set()
         await until_holders(other, [])

@@ -137,11 +137,56 @@ def test_executor_calls_keep_their_results_and_errors(jobs, start):
 
 
 @pytest.mark.parametrize("start", ["asyncio"], indirect=True)
-def test_thread_that_the_handler_has_timed_out_does_not_keep_the_job(jobs, start):
-    release = threading.Event()
-    start({"backup": lambda _: asyncio.wait_for(asyncio.to_thread(release.wait), 0.1)}, attempts=1)
+@pytest.mark.parametrize(
+    ("end", "is_awaited", "state"),
+    [
+        (TimeoutError, True, "done"),
+        (JobFailed, True, "failed"),
+        (None, True, "done"),
+        (TimeoutError, False, "done"),
+    ],
+    ids=["retry", "failure", "return", "retry before the await"],
+)
+def test_job_neither_ends_nor_is_retried_while_its_thread_runs(
+    jobs, start, caplog, end, is_awaited, state
+):
+    started, release, tasks = threading.Event(), threading.Event(), []
+
+    def copy():
+        started.set()
+        release.wait()
+
+    async def handler(_job):
+        tasks.append(asyncio.create_task(asyncio.to_thread(copy)))
+        await asyncio.to_thread(started.wait)
+        if is_awaited:
+            await asyncio.wait(tasks, timeout=0)
+        if end and len(tasks) == 1:
+            raise end
+
+    ticket = worker.accept(jobs, "vm", "backup")
+    start({"backup": handler, "save": nothing}, attempts=2)
     try:
-        assert ending(jobs, "vm", worker.accept(jobs, "vm", "backup"))[0] == "failed"
+        until(lambda: f"in threads have returned: {copy.__qualname__}" in caplog.text)
+        assert ending(jobs, "later", worker.accept(jobs, "later", "save"))[0] == "done"
+        assert (worker.outcome(jobs, "vm", ticket).state, len(tasks)) == ("running", 1)
+    finally:
+        release.set()
+    assert ending(jobs, "vm", ticket)[0] == state
+
+
+@pytest.mark.parametrize("start", ["asyncio"], indirect=True)
+def test_background_thread_does_not_keep_the_job_of_a_handler_that_returns(jobs, start):
+    started, release, tasks = threading.Event(), threading.Event(), []
+
+    async def handler(_job):
+        reader = asyncio.to_thread(lambda: started.set() or release.wait())
+        tasks.append(asyncio.create_task(reader))
+        await asyncio.to_thread(started.wait)
+
+    start({"backup": handler})
+    try:
+        assert ending(jobs, "vm", worker.accept(jobs, "vm", "backup"))[0] == "done"
     finally:
         release.set()
 
