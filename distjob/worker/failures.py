@@ -25,6 +25,8 @@ NOT_JSON = TypeError, ValueError, RecursionError
 """The errors of `to_json`."""
 _MAX_SCANNED = 1 << 16
 """Long output is scrubbed before it is cut, because a password is known by the text after it."""
+_NO_REFUSAL = f"a step has failed{rules.DETAILS}"
+"""Precedes the text of an error that is no `JobFailed`, which is not meant for customers."""
 
 
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -61,6 +63,11 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
             {name: _shortened_bytes(value) for name, value in attributes if type(value) is bytes},
         )
 
+    @property
+    def is_refusal(self) -> bool:
+        """Whether the original exception was a `JobFailed`."""
+        return self.kind == "failed" and not self.text.startswith(_NO_REFUSAL)
+
     def exception(self) -> Exception:
         """Return a new exception, of the original class if that can be restored."""
         if self.kind == "invalid":
@@ -75,7 +82,10 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
                 # But a hidden secret can change the text too, and must not change the class.
                 if (text := _text_for(error)) == self.text or HIDDEN in text:
                     return error
-        return self._instance(TimeoutError if self.kind == "timeout" else JobFailed, [self.text])
+        if self.kind == "timeout":
+            return self._instance(TimeoutError, [self.text])
+        error = self._instance(JobFailed, [self.text])
+        return error if self.is_refusal else rules.not_of_handler(error)
 
     def _instance(self, cls: type[Exception], arguments: list[object]) -> Exception:
         # The class's own constructor can have any parameters, and any effect.
@@ -90,7 +100,7 @@ def _text_for(error: BaseException) -> str:
     described = describe(error)
     if is_failure(error) or isinstance(error, TimeoutError):
         return described.partition(": ")[2]
-    return f"a step has failed{rules.DETAILS}{described}"  # its text is not meant for customers
+    return _NO_REFUSAL + described
 
 
 def _attributes_of(error: BaseException) -> str:

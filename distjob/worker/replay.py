@@ -423,6 +423,8 @@ class Replay:
         # An error that is raised again, as by another task's future, can lose its context.
         if self.unfinished and self.unfinished not in failed:
             failed.append(self.unfinished)
+        if self._has_only_refusals():  # with nothing to undo, an unmarked step is a second choice
+            return [name for name in failed if self._reached[name].is_marked]
         return [name for name in failed if self._reached[name].is_cleanup]
 
     def broken_rollback(self, error: BaseException | None) -> str:
@@ -439,17 +441,29 @@ class Replay:
         return ""
 
     def step_without_rollback(self, error: BaseException) -> str:
-        """Return the latest step that has ended, unless a cleanup has followed ``error``."""
+        """Return the last work before ``error``, unless a marked cleanup has followed the error."""
         errors = list(causes(error))  # the rollback may end with another error
-        if any(_is_among(caller.handling, errors) for caller in self._reached.values()):
-            return ""
-        # A marked cleanup can run where it does not see the error, which is stored before it.
-        last = next(reversed(self._reached.values()), None)
-        if last and last.is_marked and self.is_stored(error):
-            return ""
-        # The `JobFailed` of a step is stored as its result, but that step has not done its work.
-        failed = self._failed_steps(error) if is_failure(error) else []
-        return next((name for name in reversed(self.stored.ended) if name not in failed), "")
+        handlers = {name for name, by in self._reached.items() if _is_among(by.handling, errors)}
+        # A cleanup in another task does not see the error, so the order of the steps decides.
+        signs, has_failed = {*handlers, *self._failed_steps(error)}, False
+        for name, caller in self._reached.items():
+            has_failed |= name in signs
+            if has_failed and caller.is_marked:
+                return ""
+        return next((name for name in reversed(self._work()) if name not in handlers), "")
+
+    def _work(self) -> list[str]:
+        """Return the steps that may have changed the VM. An invalid result follows the change."""
+        ended = self.stored.ended.items()
+        finished = [name for name, each in ended if isinstance(each, str) or each.kind == "invalid"]
+        return finished + sorted(self.stored.timed_out - {*finished})
+
+    def _has_only_refusals(self) -> bool:
+        """Return whether every step has raised `JobFailed`."""
+        ended = self.stored.ended.values()
+        if self.unfinished or self._work():
+            return False
+        return all(isinstance(each, Failure) and each.is_refusal for each in ended)
 
     def failed_last_step(self, error: BaseException | None) -> list[str]:
         """Return the handler's last step if ``error`` comes from it, as after an invalid result."""

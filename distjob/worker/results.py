@@ -49,6 +49,8 @@ class Results(msgspec.Struct, omit_defaults=True):
     """The steps that the next attempt runs again. Until then, their failures stay in `ended`."""
     after_failed_cleanup: list[str] = []
     """The `cleanups` whose error was that of a cleanup in `repeats`, and so need not recur."""
+    timed_out: set[str] = set()
+    """The steps that have timed out in any attempt, and so may have had their effect."""
 
     def encode(self, compressor: Compressor | None = None) -> str:
         """Return the field ``steps``. The writes of one attempt share a ``compressor``."""

@@ -2,7 +2,7 @@
 
 Each attempt starts at the top of the handler. A stored step returns its value or raises its
 failure, and the first step without a result runs. A *cleanup* is a step that may undo earlier ones:
-it starts after an error, or is *marked* with ``cleanup=True``.
+it starts after an error, or is *marked* with ``cleanup=True``. Only a marked one is a *rollback*.
 
 A job frees its VM only when its work or the rollback in its handler has finished, as in one
 uninterrupted run of that handler, or when the handler itself ends the job. Otherwise it is given
@@ -19,11 +19,12 @@ up, and says why. A worker cannot know whether a rollback undoes enough. These a
    job, even if the handler returns. Neither can a return that skips the step before a ``finally``.
    A missed step does not start again once the steps after it have started.
 5. A job that would end through the error of a cleanup is given up, and a retry runs that step
-   again. An abort does not apply to a marked cleanup's delegated jobs, and hides no step's error.
+   again. But if every step has raised `JobFailed`, an unmarked one had nothing to undo.
+   An abort does not apply to a marked cleanup's delegated jobs, and hides no step's error.
 6. Each cleanup has its own attempts: when it first starts, the count of attempts returns to 1.
-7. A maintenance job that would end through an error after a step has ended is given up, unless a
-   cleanup has followed that error, or the error is the handler's own `JobFailed`. Other jobs fail.
-   In a handler without steps, a phase that the handler has set counts as an ended step.
+7. A maintenance job that would end through an error after a step has finished or timed out is given
+   up, unless a rollback has followed that error, or the error is the handler's own `JobFailed`.
+   Other jobs fail. In a handler without steps, its phase counts as a finished step.
 
 replay.py makes these decisions. This module calls the steps, and writes to the store.
 
@@ -38,7 +39,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from distjob._util.failures import is_failure
+from distjob._util.failures import is_failure, is_timeout
 from distjob._util.labels import check_label
 from distjob.errors import BadRequest, JobEvicted, OutcomeUnknown
 from distjob.protocol.effects import Op
@@ -221,6 +222,10 @@ class Steps:
         except BaseException as error:
             if self._held.abort is not None:
                 self._note_error_after_abort(name, error)
+            # The handler's own `asyncio.timeout` reaches the step as a cancellation.
+            if not work.is_handing_on and (is_timeout(error) or is_cancellation(error)):
+                self.replay.stored.timed_out.add(name)
+                self._has_unsaved_results = True
             await work.after_error(error, name)
             if not is_failure(error) or work.may_continue(name):
                 raise

@@ -2,7 +2,8 @@
 
 A job may free its VM only if its steps and its result are those of one such run, and no cleanup has
 made that run fail. For a maintenance job, that run must also be whole, rolled back, or ended by the
-handler's own `JobFailed`. A step may repeat until it ends.
+handler's own `JobFailed`. Only a marked step rolls back, and an unmarked one may fail if every step
+has refused. A step may repeat until it ends.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
+import sys
 from contextlib import nullcontext
 
 from distjob import JobFailed
@@ -26,6 +28,8 @@ class PlainRun:
         self._job, self.checks_left = job, checks_before_abort
         self.steps, self.failed_cleanups, self.is_done = [], [], True
         self.lacks_rollback, self._delegating = False, set()
+        self._calls = []
+        """Each step, with the error that it has raised, and the error that was being handled."""
         try:
             run_sync(run_block(job.statements, self))
         except (JobFailed, OSError) as error:
@@ -33,14 +37,28 @@ class PlainRun:
             self._note_causes(error)
             is_own_failure = isinstance(error, JobFailed) and str(error) not in self._delegating
             if job.kind == "maintenance" and not is_own_failure:
-                has_earlier_step = len(self.steps) > 1 or "new" in job.started
-                self.lacks_rollback = has_earlier_step and self.steps[-1] == str(error)
+                self.lacks_rollback = self._lacks_rollback(error)
 
     def _note_causes(self, error):
+        raised = [each for _, each, _ in self._calls]
+        has_only_refusals = all(each is JobFailed for each in raised) and not self._has_added_work
+        unmarked = {one.name for one, _, _ in self._calls if not one.is_marked}
         while error is not None:
-            if str(error).startswith("cleanup"):
+            is_second_choice = has_only_refusals and str(error) in unmarked
+            if str(error).startswith("cleanup") and not is_second_choice:
                 self.failed_cleanups.append(str(error))
             error = error.__context__
+
+    @property
+    def _has_added_work(self):
+        return self._job.errors.get("new", JobFailed) is None
+
+    def _lacks_rollback(self, error):
+        later = [one for one, _, handling in self._calls if handling is error]
+        has_work = self._has_added_work or any(
+            raised in (None, TimeoutError) and one not in later for one, raised, _ in self._calls
+        )
+        return has_work and not any(one.is_marked for one in later)
 
     def finds_effect_of(self, _step, **_):
         return False
@@ -55,6 +73,7 @@ class PlainRun:
         if error is InterruptedError or (was_aborted and one.is_cleanup):
             self.steps.append("a step that has not finished")
         self.steps.append(one.name)
+        self._calls.append((one, error, sys.exception()))
         if was_aborted:
             self._delegating.add(one.name)
         if error is not None:

@@ -90,8 +90,8 @@ def check_retry(job, verdict):
     if verdict == "failed cleanup":
         assert any(job.errors[name] is None for name in failed), "no cleanup has run again"
     if outcome.state == "given up":
-        assert verdict != "no rollback", "the retry has not finished the work"
         has_cleanup = any(name.startswith("cleanup") for name in job.started)
+        assert verdict != "no rollback" or has_cleanup, "the retry has not finished the work"
         was_skipped = has_skipped and re.search("has skipped it|not rolled back", outcome.reason)
         causes = ("no rollback", "aborted delegation")
         assert has_cleanup or was_skipped or judge(job, outcome) in causes, "the retry has failed"

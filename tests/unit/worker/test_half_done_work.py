@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import threading
 import time
 from contextlib import suppress
 
 import pytest
 
-from distjob import JobFailed, worker
+from distjob import JobFailed, JobTimeout, worker
 from distjob.worker import replay, results, stop
 from support.workers import TIMEOUT, do, ending, module_for, retry, step
 
@@ -516,21 +517,124 @@ def test_failure_that_needs_no_rollback_frees_the_vm(case, errors):
 
 
 @on_maintenance
-@pytest.mark.parametrize("is_marked", [False, True])
 @pytest.mark.parametrize("end", ["raise", "from error", "from None"])
-def test_finished_rollback_frees_the_vm(case, is_marked, end):
+def test_finished_rollback_frees_the_vm(case, end):
     async def handler(job):
         await case.step(job, "read size")
         try:
             await case.step(job, "change")
         except Exception as error:
-            await case.step(job, "undo", cleanup=is_marked)
+            await case.cleanup(job, "undo")
             if end == "raise":
                 raise
             raise RuntimeError("change") from (error if end == "from error" else None)
 
     case.errors = {"change": [OSError, OSError]}
     assert (case.run(handler), case.jobs.list()) == (("failed", "change"), [])
+
+
+class UnrestorableError(Exception):
+    """A replay gets a `JobFailed` in its place, because its text depends on more than its args."""
+
+    def __init__(self, text):
+        super().__init__()
+        self.read = lambda: text
+
+    def __str__(self):
+        return self.read()
+
+
+def wrapped_timeout(text):
+    error = OSError(text)
+    error.__cause__ = TimeoutError()
+    return error
+
+
+@on_maintenance
+@pytest.mark.parametrize("is_replayed", [False, True])
+@pytest.mark.parametrize(
+    ("failing", "errors", "work"),
+    [
+        ("stop", [OSError, OSError], ""),
+        ("stop", [JobTimeout] * 2, ""),
+        ("stop", [TimeoutError, TimeoutError], "stop"),
+        ("stop", [TimeoutError, OSError], "stop"),
+        ("stop", [OSError, wrapped_timeout], "stop"),
+        ("stop", [OSError, lambda text: subprocess.TimeoutExpired(text, 1)], "stop"),
+        ("change", [OSError, OSError], "stop"),
+        ("change", [OSError, UnrestorableError], "stop"),
+    ],
+)
+def test_unmarked_step_after_an_error_is_neither_work_nor_a_rollback(
+    case, failing, errors, work, is_replayed
+):
+    async def handler(job):
+        try:
+            await case.step(job, "stop")
+            await case.step(job, "change")
+        except Exception:
+            await step(job, "report", case.park if is_replayed else bool, job)
+            raise
+
+    case.errors = {failing: list(errors)}
+    if is_replayed:
+        case.run_until_parked(handler)
+    state, reason = case.run(handler)
+    assert state == ("given up" if work else "failed")
+    assert reason.endswith(f"the work up to the step {work!r} was not rolled back") == bool(work)
+
+
+@on_maintenance
+def test_timeout_of_the_first_step_keeps_the_vm_until_a_retry(case):
+    case.errors = {"stop": [TimeoutError, OSError]}
+    assert case.run(lambda job: case.step(job, "stop")) == not_rolled_back("stop", "stop")
+    assert case.retry(lambda job: case.step(job, "stop"))[0] == "done"
+
+
+@on_asyncio
+@on_maintenance
+def test_timeout_around_the_first_step_keeps_the_vm(case):
+    async def handler(job):
+        def stop_guest():
+            timeout.reschedule(0)
+            return asyncio.Event().wait()
+
+        async with asyncio.timeout(None) as timeout:
+            await step(job, "stop", stop_guest)
+
+    state, reason = case.run(handler)
+    assert (state, reason.endswith("the step 'stop' was not rolled back")) == ("given up", True)
+
+
+@pytest.mark.parametrize("is_replayed", [False, True])
+@pytest.mark.parametrize(
+    ("first", "second", "is_marked", "state"),
+    [
+        ([JobFailed], [JobFailed], False, "failed"),
+        ([JobFailed], [JobFailed], True, "given up"),
+        ([JobFailed], [OSError, OSError], False, "given up"),
+        ([OSError, UnrestorableError], [JobFailed], False, "given up"),
+        ([TimeoutError, JobFailed], [JobFailed], False, "given up"),
+    ],
+)
+def test_failed_step_in_except_frees_the_vm_only_if_it_is_unmarked_and_all_have_refused(
+    case, first, second, is_marked, state, is_replayed
+):
+    async def handler(job):
+        try:
+            await case.step(job, "first")
+        except Exception:
+            await step(job, "second", try_second, job, cleanup=is_marked)
+
+    async def try_second(job):
+        if is_replayed:
+            await case.park(job)
+        case.fail("second")
+
+    case.errors = {"first": list(first), "second": list(second)}
+    if is_replayed:
+        case.run_until_parked(handler)
+    assert case.run(handler)[0] == state
 
 
 def delegate_a_backup(job):
@@ -621,6 +725,7 @@ def test_failed_delegation_that_needs_no_repair_frees_the_vm(case, reason):
 @pytest.mark.parametrize("errors", [[JobFailed], [OSError, OSError]])
 def test_failed_unmarked_rollback_keeps_the_vm_until_a_retry(case, errors):
     async def handler(job):
+        await case.step(job, "stop")
         try:
             await case.step(job, "change")
         except Exception:
