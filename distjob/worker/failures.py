@@ -8,6 +8,7 @@ Every client can read stored data, so the secrets in an exception are hidden.
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Literal
@@ -17,7 +18,7 @@ import msgspec
 from distjob._util.failures import MAX_TEXT, describe, is_failure, leaves
 from distjob._util.redact import HIDDEN
 from distjob._util.scrub import scrubbed, scrubbed_data
-from distjob.errors import BadRequest, JobFailed
+from distjob.errors import BadRequest, DistjobError, JobFailed
 from distjob.worker import rules
 from distjob.worker.stop import is_cancellation
 
@@ -92,7 +93,12 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
         base: Any = next(each for each in cls.__mro__ if each.__module__ == "builtins")
         error: Exception = base.__new__(cls, *arguments)
         base.__init__(error, *arguments)
-        vars(error).update(json.loads(self.attributes) | self.binary)
+        attributes = json.loads(self.attributes) | self.binary
+        # The libvirt wrapper has given the original a second base class, and this attribute.
+        wrapper = sys.modules.get("distjob.libvirt._calls.errors")
+        if wrapper and "err" in attributes and isinstance(error, DistjobError):
+            wrapper.convert(error)
+        vars(error).update(attributes)
         return error
 
 
@@ -145,7 +151,8 @@ def _is_small_json(value: object) -> bool:
 def _with_subclasses(cls: type[Exception]) -> Iterator[type[Exception]]:
     yield cls
     for each in cls.__subclasses__():
-        yield from _with_subclasses(each)
+        if _name_of(each) != _name_of(each.__bases__[0]):  # else the libvirt wrapper has made it
+            yield from _with_subclasses(each)
 
 
 def _name_of(cls: type) -> str:

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from distjob import JobTimeout
+from distjob.worker.failures import Failure
 
 
 @pytest.fixture
@@ -17,6 +18,12 @@ def timeout(env, program):
     with env.jobs.begin(env.vm, "modify", api="resize"), pytest.raises(JobTimeout) as raised:
         program.call(env.raw, "suspend")
     return raised.value
+
+
+def test_replayed_error_is_a_libvirt_error_only_if_the_original_was(timeout, libvirt):
+    restored = Failure.of(timeout).exception()
+    assert (type(restored), restored.get_error_code()) == (type(timeout), timeout.get_error_code())
+    assert not isinstance(Failure.of(JobTimeout("busy")).exception(), libvirt.libvirtError)
 
 
 def test_timeout_has_libvirts_class_and_code_also_after_pickling(timeout, env, libvirt):
