@@ -165,7 +165,7 @@ def test_old_worker_finishes_the_cleanup_of_a_new_one_and_repeats_no_step(
 @on_each_store
 def test_old_worker_repeats_only_the_marked_cleanup_that_has_failed_in_a_new_one(settings, old):
     def thaw():
-        raise distjob.JobFailed("the agent does not answer")
+        raise distjob.JobFailed("the agent does not answer") from TimeoutError()  # which is stored
 
     async def handler(job):
         try:
@@ -204,7 +204,7 @@ RESIZE = """
             step(job, "change", guest.act, job, "change")
         except Exception:
             if job.vm in ("rolls back", "rollback fails"):
-                step(job, "undo", guest.act, job, "undo")
+                step(job, "undo", guest.act, job, "undo", cleanup=True)
             raise
         step(job, "start", guest.act, job, "start")
 """

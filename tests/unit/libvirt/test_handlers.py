@@ -199,7 +199,7 @@ def test_step_ends_only_with_its_backup(host, guest, succeeds):
             await step(job, "backup", dom.backupBegin)
             await step(job, "upload", seen.append, guest.working)
         finally:
-            await step(job, "clean up", seen.append, "clean up")
+            await step(job, "clean up", seen.append, "clean up", cleanup=True)
 
     guest.when_polled(guest.finish)
     host.start(body)
@@ -213,7 +213,7 @@ def test_cleanup_follows_an_error_after_a_finished_backup(host, guest):
         try:
             raise OSError
         finally:
-            await step(job, "clean up", guest.calls.append, "clean up")
+            await step(job, "clean up", guest.calls.append, "clean up", cleanup=True)
 
     guest.when_polled(guest.finish)
     host.start(body)
@@ -254,7 +254,7 @@ def test_failure_is_not_stored_while_libvirt_may_be_working(host, guest):
         try:
             await step(job, "dump", dump, dom)
         finally:
-            await step(job, "clean up", guest.calls.append, "clean up")
+            await step(job, "clean up", guest.calls.append, "clean up", cleanup=True)
 
     guest.in_call = lambda: setattr(guest, "connected", False) or guest.fail()
     host.start(body)
@@ -281,7 +281,8 @@ def test_timeout_around_a_block_aborts_its_call(host, guest, call, is_step):
             await (step(job, "copy", getattr(dom, call)) if is_step else getattr(dom, call)())
 
     host.start(body, in_block=False)
-    assert (host.end()[:2], guest.calls) == (("failed", "TimeoutError"), [call, "abortJob"])
+    state = "given up" if is_step else "failed"  # a step that has timed out counts as work
+    assert (host.end()[:2], guest.calls) == ((state, "TimeoutError"), [call, "abortJob"])
 
 
 @on_asyncio
@@ -294,7 +295,7 @@ def test_timeout_in_a_step_aborts_its_call_before_the_cleanup(host, guest):
         try:
             await step(job, "dump", dump, dom)
         finally:
-            await step(job, "clean up", guest.calls.append, "clean up")
+            await step(job, "clean up", guest.calls.append, "clean up", cleanup=True)
 
     guest.in_call = guest.work
     host.start(body)

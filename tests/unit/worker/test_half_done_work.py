@@ -623,7 +623,7 @@ def test_failed_step_in_except_frees_the_vm_only_if_it_is_unmarked_and_all_have_
     async def handler(job):
         try:
             await case.step(job, "first")
-        except Exception:
+        except (JobFailed, OSError, UnrestorableError):
             await step(job, "second", try_second, job, cleanup=is_marked)
 
     async def try_second(job):
