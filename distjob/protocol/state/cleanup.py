@@ -73,7 +73,13 @@ class Cleanup:
         return (key, ticket_id) in self.in_flight or (key, ticket_id) in self.pending
 
     def schedule(
-        self, key: Key, ticket_id: str, *, detaches: bool, may_orphan: bool, cause: str | None
+        self,
+        key: Key,
+        ticket_id: str,
+        *,
+        detaches: bool,
+        may_orphan: bool,
+        cause: str | None = None,
     ) -> None:
         """Schedule the removal of a ticket and wake the loop; see `PendingCleanup`."""
         self._tickets.setdefault(key, {})[ticket_id] = None
