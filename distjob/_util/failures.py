@@ -50,9 +50,12 @@ def leaves(error: BaseException) -> list[BaseException]:
     return [error]
 
 
-def causes(error: BaseException) -> Iterator[BaseException]:
-    """Yield ``error``, and each exception that it contains or has replaced."""
-    pending, seen = [error], set()
+def causes(error: BaseException, earlier: int = 0) -> Iterator[BaseException]:
+    """Yield ``error``, and each exception that it contains or has replaced.
+
+    The search stops before the exception with the id ``earlier``.
+    """
+    pending, seen = [error], {earlier} - {id(error)}
     while pending:
         if id(each := pending.pop()) in seen:
             continue
@@ -63,14 +66,16 @@ def causes(error: BaseException) -> Iterator[BaseException]:
         pending += [other for other in (each.__cause__, each.__context__) if other is not None]
 
 
-def is_timeout(error: BaseException) -> bool:
+def is_timeout(error: BaseException, earlier: int) -> bool:
     """Return whether ``error`` comes from a timeout, after which the request may take effect.
 
     Libraries such as requests and httpx raise their own type, with a `TimeoutError` as its cause.
     `JobTimeout` is none of these: the work that it has prevented was never started.
+
+    ``earlier`` is the id of the exception that was being handled when the work began. That one is a
+    cause of every error in the work, but says nothing about it.
     """
     import subprocess  # only a failure needs this module, which is slow to import
 
-    return any(
-        isinstance(each, (TimeoutError, subprocess.TimeoutExpired)) for each in causes(error)
-    )
+    timeouts = TimeoutError, subprocess.TimeoutExpired
+    return any(isinstance(each, timeouts) for each in causes(error, earlier))

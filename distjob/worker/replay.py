@@ -450,7 +450,9 @@ class Replay:
             has_failed |= name in signs
             if has_failed and caller.is_marked:
                 return ""
-        return next((name for name in reversed(self._work()) if name not in handlers), "")
+        # A step in ``except`` has followed the handled error, but precedes any new one.
+        later = {name for name in handlers if _is_same(self._reached[name].handling, error)}
+        return next((name for name in reversed(self._work()) if name not in later), "")
 
     def _work(self) -> list[str]:
         """Return the steps that may have changed the VM. An invalid result follows the change."""
@@ -499,6 +501,11 @@ class Replay:
             if name not in self.stored.aborted:
                 return describe(self.errors[name])
         return ""
+
+
+def _is_same(handled: BaseException | None, error: BaseException) -> bool:
+    """Return whether ``error`` is ``handled`` again. ``except*`` raises it in a new group."""
+    return handled is not None and all(_is_among(each, leaves(error)) for each in leaves(handled))
 
 
 def _is_among(error: BaseException | None, errors: Iterable[BaseException]) -> bool:

@@ -51,6 +51,8 @@ class Results(msgspec.Struct, omit_defaults=True):
     """The `cleanups` whose error was that of a cleanup in `repeats`, and so need not recur."""
     timed_out: set[str] = set()
     """The steps that have timed out in any attempt, and so may have had their effect."""
+    has_changed_vm: bool = False
+    """Whether an attempt that has called no step has changed the VM under a nested job."""
 
     def encode(self, compressor: Compressor | None = None) -> str:
         """Return the field ``steps``. The writes of one attempt share a ``compressor``."""

@@ -24,7 +24,8 @@ up, and says why. A worker cannot know whether a rollback undoes enough. These a
 6. Each cleanup has its own attempts: when it first starts, the count of attempts returns to 1.
 7. A maintenance job that would end through an error after a step has finished or timed out is given
    up, unless a rollback has followed that error, or the error is the handler's own `JobFailed`.
-   Other jobs fail. In a handler without steps, its phase counts as a finished step.
+   Other jobs fail. In a handler without steps, a phase or a change under a nested job counts as a
+   finished step, as it counts in a block.
 
 replay.py makes these decisions. This module calls the steps, and writes to the store.
 
@@ -34,6 +35,7 @@ This is written once, as coroutines. With a blocking client they never suspend.
 from __future__ import annotations
 
 import inspect
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -143,6 +145,12 @@ class Steps:
         self._has_unsaved_results = True
         await self.save()
 
+    async def note_change_without_steps(self) -> None:
+        """Store that a handler without steps has changed the VM, for the later attempts."""
+        if not self.replay.stored.has_changed_vm:
+            self.replay.stored.has_changed_vm = self._has_unsaved_results = True
+            await self.save()
+
     # -- before a step -------------------------------------------------------------------------
 
     def _check_order(self, name: str) -> None:
@@ -213,7 +221,7 @@ class Steps:
     async def _call(
         self, name: str, call: Callable[[], Awaitable[object]]
     ) -> tuple[str | Failure, BaseException | None]:
-        work = self._attempt.work
+        work, earlier = self._attempt.work, id(sys.exception())
         try:
             value = await call()
             await work.finish_step(name)
@@ -223,7 +231,7 @@ class Steps:
             if self._held.abort is not None:
                 self._note_error_after_abort(name, error)
             # The handler's own `asyncio.timeout` reaches the step as a cancellation.
-            if not work.is_handing_on and (is_timeout(error) or is_cancellation(error)):
+            if not work.is_handing_on and (is_timeout(error, earlier) or is_cancellation(error)):
                 self.replay.stored.timed_out.add(name)
                 self._has_unsaved_results = True
             await work.after_error(error, name)

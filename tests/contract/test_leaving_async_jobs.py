@@ -108,6 +108,13 @@ def other_vm_busy(job, other):
         other.begin(busy, "modify", wait=0.01)
 
 
+def change_refused_after_another_timeout(job, other):
+    try:
+        raise TimeoutError("a health check")
+    except TimeoutError:
+        change_refused(job, other)
+
+
 def change_timed_out(job, other):
     with suppress(TimeoutError), job.nested():
         raise TimeoutError
@@ -141,6 +148,7 @@ POINTS = {
     invalid_phase: S.FAILS_BEFORE_ITS_WORK,
     nested_job_timed_out: S.FAILS_BEFORE_ITS_WORK,
     change_refused: S.FIRST_CHANGE_IS_REFUSED,
+    change_refused_after_another_timeout: S.FIRST_CHANGE_IS_REFUSED,
     other_vm_busy: S.FIRST_CHANGE_IS_REFUSED,
     change_timed_out: S.FIRST_CHANGE_TIMES_OUT,
     command_timed_out: S.FIRST_CHANGE_TIMES_OUT,

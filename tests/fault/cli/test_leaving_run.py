@@ -156,6 +156,16 @@ def test_backup_ends_if_it_handles_its_stop(harness, way):
         assert_result(jobs, "vm", is_kept=keeps_vm(way.situation, entry="run of a backup"))
 
 
+@pytest.mark.parametrize("has_source", [True, False])
+def test_kept_migration_delays_a_boot_unless_a_reconciliation_can_end_it(harness, has_source):
+    with harness.client() as jobs:
+        if has_source:
+            Host(jobs, "host-a").start(UUID, "vm")
+        options = ("--async", "migration-out", *([] if has_source else ["--literal"]))
+        wait_for_exit(harness.run("sh", "-c", "kill -KILL $$", options=options))
+        assert_result(jobs, UUID if has_source else "vm", is_kept=True, is_libvirts=has_source)
+
+
 def test_script_that_systemd_stops_keeps_its_vm_and_says_why(harness):
     script = "trap 'exit 1' TERM; echo $$; while :; do sleep 0.01; done"
     process = harness.run("sh", "-c", script, options=("--literal", "--async", "snapshot"))

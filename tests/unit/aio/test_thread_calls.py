@@ -153,6 +153,15 @@ def test_call_is_abandoned_when_the_wait_for_its_future_ends(abandoned, end):
     assert abandoned(work) == ["copy"]
 
 
+@pytest.mark.parametrize("end", [*ENDS, runs_in_the_background])
+def test_call_is_abandoned_when_the_wait_for_a_gather_of_its_future_ends(abandoned, end):
+    async def work(copy, started):
+        calls = asyncio.gather(asyncio.get_running_loop().run_in_executor(None, copy))
+        await end(plain(calls) if end is runs_in_the_background else calls, started)
+
+    assert abandoned(work) == ([] if end is runs_in_the_background else ["copy"])
+
+
 def test_call_in_the_background_is_not_abandoned(abandoned):
     waits = [each for each in WAITS if each is not as_completed]  # it hides who waits
     for outer, inner in itertools.product(waits, waits):

@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import pytest
 
-from distjob import BackendUnavailable, ClientClosed, worker
+from distjob import AsyncJobLease, BackendUnavailable, ClientClosed, JobFailed, worker
 from distjob.worker import stop
 from support.situations import S, Situation, assert_result, keeps_vm
 from support.wait import until
-from support.workers import TIMEOUT, do, step
+from support.workers import TIMEOUT, do, ending, step
 
 
 def fail(error):
@@ -97,3 +97,58 @@ def test_vm_stays_locked_only_if_it_may_be_half_changed(
             until(lambda: (job := jobs.status("vm").long) is None or job.accepted.given_up)
     until(lambda: (job := jobs.status("vm").long) is None or job.left)
     assert_result(jobs, "vm", is_kept=keeps_vm(situation, entry=entry))
+
+
+async def nested(job, error=None):
+    lease = await do(job.nested())
+    if isinstance(job, AsyncJobLease):
+        with lease:
+            error and fail(error)
+    else:
+        async with lease:
+            error and fail(error)
+
+
+async def nested_job_is_refused(job):
+    await nested(job, ConnectionRefusedError())
+
+
+async def nested_job_times_out(job):
+    await nested(job, TimeoutError())
+
+
+async def second_attempt_is_refused(job):
+    await nested(job, ConnectionRefusedError() if job.accepted.attempts > 1 else None)
+    raise OSError("the pool is full")
+
+
+async def step_is_refused_after_another_timeout(job):
+    try:
+        raise TimeoutError("a health check")
+    except TimeoutError:
+        await step(job, "stop", fail, JobFailed("it is not running"))
+
+
+async def second_choice_is_followed_by_an_error(job):
+    try:
+        await step(job, "resize live", fail, JobFailed("not supported"))
+    except JobFailed as error:
+        await succeed(job)
+        raise OSError("the pool is full") from error
+
+
+@pytest.mark.parametrize(
+    ("handler", "situation"),
+    [
+        (nested_job_is_refused, S.FIRST_CHANGE_IS_REFUSED),
+        (step_is_refused_after_another_timeout, S.FIRST_CHANGE_IS_REFUSED),
+        (nested_job_times_out, S.FIRST_CHANGE_TIMES_OUT),
+        (second_attempt_is_refused, S.FAILS_AFTER_A_CHANGE),
+        (second_choice_is_followed_by_an_error, S.FAILS_AFTER_A_CHANGE),
+    ],
+)
+def test_other_forms_of_a_failure_follow_the_same_table(jobs, start, handler, situation):
+    ticket = worker.accept(jobs, "vm", "maintenance")
+    with start({"maintenance": handler}, attempts=2):
+        ending(jobs, "vm", ticket)
+    assert_result(jobs, "vm", is_kept=keeps_vm(situation))
