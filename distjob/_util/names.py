@@ -14,6 +14,8 @@ import unicodedata
 from distjob._util.text import plain_text
 from distjob.errors import BadRequest
 
+DISPOSABLE_NAMESPACE = "tooz"
+"""The default namespace of the tooz driver, which is presumed to have no controllers."""
 MAX_VM_BYTES = 255
 SPELLING_WARNING = (
     "%s name %s has %s, and each spelling is a separate %s: use %s on all controllers"

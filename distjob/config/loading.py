@@ -66,7 +66,7 @@ def load(source: str | os.PathLike[str] | Mapping[str, Any] | Settings | None = 
     directory for a mapping. A TLS file that exists in the current directory comes first.
 
     In a file without ``store_id``, ``sqlite.path`` must be the same for every reader. It cannot
-    have a variable or ``~``, and cannot be relative if the file is linked into another directory.
+    have a variable or ``~``, and cannot be relative if the file is a symlink to another folder.
 
     The settings must name a store: there is no default.
 

@@ -59,13 +59,11 @@ class Origin:
         self.folder = file.parent if file else Path()
 
     def has_other_folder(self) -> bool:
-        """Return whether a link lets another reader find the settings file in another folder."""
-        if self.file is None:
-            return False
-        target = self.file.resolve()
-        return target.parent != self.folder.resolve() or (
-            target.is_file() and target.stat().st_nlink > 1
-        )
+        """Return whether the settings file is a symbolic link to a file in another folder.
+
+        A hard link counts as a copy, because backups and deduplication create them unnoticed.
+        """
+        return self.file is not None and self.file.resolve().parent != self.folder.resolve()
 
     def error(self, path: str, line: int, text: str) -> ConfigError:
         """Return a `ConfigError` of the form "name:line: path: text".

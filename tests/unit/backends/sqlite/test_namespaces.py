@@ -64,8 +64,9 @@ def test_disposable_namespace_needs_no_init_and_does_not_count(opens):
 
 
 @pytest.mark.parametrize("order", [(True, False), (False, True)])
-def test_namespace_counts_if_one_of_its_clients_is_not_disposable(opens, order):
-    assert all(opens("prod", disposable=disposable) for disposable in order)
+@pytest.mark.parametrize("namespace", ["prod", "tooz"])
+def test_namespace_counts_if_one_of_its_clients_is_not_disposable(opens, order, namespace):
+    assert all(opens(namespace, disposable=disposable) for disposable in order)
     assert not opens("prd")
 
 
@@ -89,6 +90,15 @@ def test_namespaces_of_a_file_from_an_earlier_release_open(path, settings, opens
     with closing(sqlite3.connect(path)) as sql:
         sql.execute(statement)
     assert [opens(namespace) for namespace in "abc"] == [True, True, False]
+
+
+@pytest.mark.parametrize(("stored", "counts"), [("tooz", False), ("prod", True)])
+def test_stored_namespace_counts_unless_it_is_that_of_tooz(path, opens, stored, counts):
+    assert opens(stored, disposable=True)
+    with closing(sqlite3.connect(path)) as sql:
+        sql.execute("DROP TABLE disposable")
+    assert opens(stored, disposable=True)
+    assert opens("new") is not counts
 
 
 def test_demo_uses_its_own_namespace_instead_of_a_refused_one(settings, opens):

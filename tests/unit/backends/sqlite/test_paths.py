@@ -53,7 +53,6 @@ def shared(tmp_path, monkeypatch):
         ("path_file: ../home", None, "home directory"),
         ("path_file: '${STATE}/absolute'", None, "variable STATE"),
         ("path: jobs.db", Path.symlink_to, "linked"),
-        ("path: jobs.db", Path.hardlink_to, "linked"),
         ("path_file: ../absolute", Path.symlink_to, "linked"),
         ("path_file: FOLDER/relative", Path.symlink_to, "linked"),
     ],
@@ -83,6 +82,7 @@ def test_linked_settings_file_can_have_a_path_that_is_the_same_for_all(tmp_path,
 def test_relative_path_is_accepted_through_links_that_keep_its_folder(tmp_path, shared):
     shared.write_text("sqlite: {path: jobs.db}")
     (tmp_path / "current").symlink_to(shared.parent)
+    (tmp_path / "backup.yaml").hardlink_to(shared)
     shared.with_name("alias.yaml").symlink_to(shared)
     path = load(tmp_path / "current" / "alias.yaml").section.path
     assert Path(path).resolve() == shared.with_name("jobs.db").resolve()
