@@ -1,13 +1,14 @@
 """Treat the jobs on a guest's name and on its UUID as one job.
 
-The *main job*, on the UUID, has the owner, the phase and the abort request. Its twin only keeps the
-name locked, and has no owner while the main job is adopted. The two records can be on different
-shards, so no commit changes both. Instead:
+The *main job* (see twin_labels.py) has the owner, the phase and the abort request. Its twin only
+keeps the other name locked, and has no owner while the main job is adopted. The two records can be
+on different shards, so no commit changes both. Instead:
 
 - A call that adopts, aborts or discards the twin acts on the main job. So the job has one owner.
+- The main job cannot be adopted or discarded while its twin has an owner.
 - The twin is discarded after the main job has ended. An eviction of either job evicts the other.
-- If that second step fails, the twin remains as an ordinary job without an owner. `Client.orphans`
-  then lists it, unless it is a hold, and a discard of the name ends it.
+- If that second step fails, the twin remains without an owner. `Client.orphans` then lists it,
+  unless it is a hold. It can be discarded, but not adopted, because it locks only one name.
 
 Only the labels of a job show that it has a twin, so other jobs cost no further request.
 """
@@ -21,10 +22,18 @@ from functools import partial
 
 import msgspec
 
-from distjob.errors import DistjobError, NotOwner, OutcomeUnknown, RecordError, WrongJob
+from distjob.errors import (
+    BackendUnavailable,
+    DistjobError,
+    NotOwner,
+    OutcomeUnknown,
+    RecordError,
+    WrongJob,
+)
 from distjob.protocol import admin
 from distjob.protocol.effects import Op
 from distjob.protocol.requests import AdoptRequest
+from distjob.protocol.retry import GRACE
 from distjob.protocol.shards import on_shard
 from distjob.protocol.state import ClientState, Extension, HeldJob
 from distjob.protocol.state.extension import Removal
@@ -49,15 +58,38 @@ class Twins(Extension):
         self._state = state
 
     def main_job(self, vm: str, labels: Mapping[str, str]) -> Op[tuple[str, JobStatus] | None]:
-        if uuid := main_vm_in(labels):
-            with suppress(RecordError):  # no job begins on that UUID, so the name can be freed
+        if other := main_vm_in(labels):
+            with suppress(RecordError):  # no job begins on that VM, so this one can be freed
                 if job := (yield from self._find_twin(vm, labels)):
-                    return uuid, job
+                    return other, job
         return None
 
+    def check_no_owner(self, vm: str, labels: Mapping[str, str]) -> Op[None]:
+        if (other := twin_in(labels)) and not main_vm_in(labels):
+            with suppress(BackendUnavailable, RecordError):  # a failed shard blocks no other one
+                if (twin := (yield from self._find_twin(vm, labels))) and twin.alive:
+                    raise NotOwner(
+                        f"VM {vm!r}: the async job also holds VM {other!r}, where its owner"
+                        f" {twin.controller!r} is alive. Abort or evict it instead"
+                    )
+
+    def async_job_ends_later(self, held: HeldJob) -> None:
+        state = self._state
+
+        def remove_twin() -> Op[None]:
+            state.set_deadline(state.clock.monotonic() + 2 * GRACE)
+            yield from self.async_job_ended(held)
+
+        def start() -> None:
+            state.cleanup.to_start.append(remove_twin)
+            state.outbox.callback_wakeup.set()
+
+        if _must_remove_twin(held):
+            state.cleanup.after_removal(held.key, held.ticket.id, start)
+
     def async_job_ended(self, held: HeldJob) -> Op[None]:
-        labels = decode_labels(held.ticket.more)
-        if twin_in(labels) and was_adopted(held.more, None):  # the first owner ends both jobs
+        if _must_remove_twin(held):
+            labels = decode_labels(held.ticket.more)
             try:
                 yield from self._remove_twin(held.key.name, labels, "discarded", "")
             except OutcomeUnknown as error:  # the caller's own job has ended
@@ -80,14 +112,15 @@ class Twins(Extension):
         """Remove the twin of a job that is gone from ``vm``. Raises `OutcomeUnknown`."""
         other = twin_in(labels)
         if main_vm_in(labels) and how != "evicted":
-            return  # only an eviction of the name may end the main job
+            return  # only an eviction of the twin may end the main job
         try:
             if (twin := (yield from self._find_twin(vm, labels))) is None:
                 return
             if how == "evicted":
                 evict = partial(admin.evict, name=other, tickets=[twin.ticket], reason=reason)
                 yield from on_shard(self._state, other, evict)
-            else:
+            # After a lost session, the main job may still exist, with or without a new owner.
+            elif not (yield from self.main_job(other, twin.labels)):
                 discard = partial(admin.discard, vm=other, ticket=twin.ticket)
                 yield from on_shard(self._state, other, discard)
         except (NotOwner, WrongJob):
@@ -100,22 +133,27 @@ class Twins(Extension):
             ) from error
 
 
+def _must_remove_twin(held: HeldJob) -> bool:
+    """Return whether ``held`` has a twin and was adopted. The first owner ends both jobs itself."""
+    return bool(twin_in(decode_labels(held.ticket.more))) and was_adopted(held.more, None)
+
+
 class MayHaveMainJob(Exception):
-    """The clients' first attempt to adopt has found a job on a guest's name; see `redirect`."""
+    """The clients' first attempt to adopt has found one of two twins; see `redirect`."""
 
 
 class FirstAdoption(AdoptRequest, frozen=True, gc=False):
-    """An adoption that leaves a job on a guest's name unchanged, and raises `MayHaveMainJob`."""
+    """An adoption that leaves a job with a twin unchanged, and raises `MayHaveMainJob`."""
 
     def edit(
         self, state: ClientState, record: JobRecord, ticket: Ticket, *, wait: bool
     ) -> tuple[Verdict, Record]:
-        if _is_on_name(record):
+        if _has_twin(record):
             return Verdict.WRONG_JOB, record
         return super().edit(state, record, ticket, wait=wait)
 
     def refusal(self, name: str, record: JobRecord, ticket: Ticket, wall: float) -> str:
-        if _is_on_name(record):
+        if _has_twin(record):
             raise MayHaveMainJob(name)
         return super().refusal(name, record, ticket, wall)
 
@@ -125,8 +163,8 @@ def first_adoption(request: AdoptRequest) -> FirstAdoption:
     return FirstAdoption(**msgspec.structs.asdict(request))
 
 
-def _is_on_name(record: JobRecord) -> bool:
-    return record.async_ is not None and bool(main_vm_in(decode_labels(record.async_.ticket.more)))
+def _has_twin(record: JobRecord) -> bool:
+    return record.async_ is not None and bool(twin_in(decode_labels(record.async_.ticket.more)))
 
 
 def redirect(state: ClientState, vm: str, request: AdoptRequest) -> Op[tuple[str, AdoptRequest]]:
@@ -134,10 +172,15 @@ def redirect(state: ClientState, vm: str, request: AdoptRequest) -> Op[tuple[str
     job = (yield from status(state, vm)).long
     if job is None:
         raise WrongJob(f"VM {vm!r}: cannot adopt the async job, because it has just ended")
-    if main := (yield from Twins(state).main_job(vm, job.labels)):
-        uuid, main_job = main
-        if request.last_ticket in ("", job.ticket):
-            return uuid, msgspec.structs.replace(request, last_ticket=main_job.ticket)
-        return uuid, request
-    # The ticket keeps the call from adopting a later job on the name, which has a main job.
-    return vm, msgspec.structs.replace(request, last_ticket=request.last_ticket or job.ticket)
+    twins, ticket = Twins(state), request.last_ticket
+    if other := main_vm_in(job.labels):
+        if (main := (yield from twins.main_job(vm, job.labels))) is None:
+            raise WrongJob(
+                f"VM {vm!r}: cannot adopt the async job, because it does not hold VM {other!r},"
+                " which is another name of the guest. Discard it instead"
+            )
+        ticket = "" if ticket == job.ticket else ticket
+        vm, job = main
+    yield from twins.check_no_owner(vm, job.labels)
+    # The ticket keeps the call from adopting a later job, which has not been checked.
+    return vm, msgspec.structs.replace(request, last_ticket=ticket or job.ticket)

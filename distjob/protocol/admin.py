@@ -174,9 +174,11 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
     # Without this read, an unanswered commit could claim a job that only the cache still had.
     state.set_deadline(state.clock.monotonic() + 2 * GRACE)
     read = yield from with_retries(state, partial(read_record, state, key))
-    if main := (yield from _redirect(state, vm, cast("JobRecord", read.record), ticket)):
+    jobs = cast("JobRecord", read.record)
+    if main := (yield from _redirect(state, vm, jobs, ticket)):
         other, ticket = main
         return (yield from on_shard(state, other, partial(discard, vm=other, ticket=ticket)))
+    yield from _check_no_owner(state, vm, find_async_job(jobs, ticket))
     expired_job: AsyncHolder | None = None
     ended = NO_SESSIONS  # sessions known to have ended; the update removes or orphans their jobs
     while True:
@@ -202,6 +204,12 @@ def discard(state: ClientState, vm: str, ticket: str = "") -> Op[JobStatus]:
             )
         if not becomes_orphan(running):
             expired_job = running  # the next update removes it together with its session
+
+
+def _check_no_owner(state: ClientState, vm: str, job: AsyncHolder | None) -> Op[None]:
+    if job is not None:
+        for extension in state.extensions:
+            yield from extension.check_no_owner(vm, decode_labels(job.ticket.more))
 
 
 def _discarded_job(update: UpdateResult[AsyncHolder | None]) -> AsyncHolder | None:

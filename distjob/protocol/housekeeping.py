@@ -255,6 +255,8 @@ def callback_loop(state: ClientState) -> Op[None]:
             key, ticket_id = state.cleanup.dropped.popleft()
             state.cleanup.finish_begin(key, ticket_id)
             state.schedule_cleanup(key, ticket_id)
+        while state.cleanup.to_start:
+            yield from perform(Spawn(state.cleanup.to_start.popleft()()))
         to_review = state.holdings.to_review
         for held in dict.fromkeys([to_review.popleft() for _ in range(len(to_review))]):
             if held.dependency is not None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import Literal, NamedTuple
 
-from distjob.protocol.effects import Signal
+from distjob.protocol.effects import Op, Signal
 from distjob.rules.keys import Key
 from distjob.rules.ticket import Eviction
 
@@ -30,7 +30,7 @@ class PendingCleanup(NamedTuple):
     """The ticket's async job becomes an orphan if the session ends first."""
     cause: str | None = None
     """What the detach stores; see `HeldJob.cause`."""
-    on_removed: Callable[[], None] | None = None
+    on_removed: tuple[Callable[[], None], ...] = ()
     """See `Cleanup.after_removal`."""
 
 
@@ -53,6 +53,8 @@ class Cleanup:
         """
         self.dropped: deque[tuple[Key, str]] = deque()
         """Tickets in `in_flight` whose calls were interrupted. Any thread appends, unlocked."""
+        self.to_start: deque[Callable[[], Op[None]]] = deque()
+        """Operations that the callback loop starts for the callbacks of `after_removal`."""
         self.aborted: deque[Eviction] = deque(maxlen=1000)
         """The latest removed tickets that were aborted or evicted; see protocol/aborts.py."""
         self.interrupt_needed = False
@@ -95,7 +97,7 @@ class Cleanup:
         The callback must not block. It is not called for a ticket that ends with its session.
         """
         if entry := self.pending.get((key, ticket_id)):
-            self.pending[key, ticket_id] = entry._replace(on_removed=callback)
+            self.pending[key, ticket_id] = entry._replace(on_removed=(*entry.on_removed, callback))
         else:
             callback()
 
@@ -119,8 +121,8 @@ class Cleanup:
         """Forget tickets that are no longer in the record of ``key``."""
         for ticket_id in ticket_ids:
             entry = self.pending.pop((key, ticket_id), None)
-            if entry and entry.on_removed:
-                entry.on_removed()
+            for callback in entry.on_removed if entry else ():
+                callback()
         self._prune_index(key)
 
     def _prune_index(self, key: Key) -> None:

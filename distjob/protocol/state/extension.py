@@ -40,6 +40,9 @@ class Extension:
         """Act on an async job that its owner's call has just ended in the store."""
         yield from ()
 
+    def async_job_ends_later(self, held: HeldJob, /) -> None:
+        """Note that housekeeping will end an async job; see `Cleanup.after_removal`."""
+
     def job_lost(self, held: HeldJob, reason: str, cause: How) -> None:
         """Note that this client has lost a job."""
 
@@ -74,6 +77,10 @@ class Extension:
         """Read the VM and the job for which the async job with these labels only locks ``vm``."""
         yield from ()
         return None
+
+    def check_no_owner(self, vm: str, labels: Mapping[str, str]) -> Op[None]:
+        """Raise `NotOwner` if the async job with these labels has an owner in another record."""
+        yield from ()
 
     def sessions_removed(
         self, key: Key, record: Record, sessions: Collection[str], wall: float

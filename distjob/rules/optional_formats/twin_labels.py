@@ -1,6 +1,7 @@
 """The labels that join the two jobs of a command that holds a guest's name and the guest's UUID.
 
-These jobs are *twins*. The *main job* is the one on the UUID.
+These jobs are *twins*. The *main job* is the one whose fence a command gets, so that an adopter
+gets a newer fence for the same VM. It is on the UUID, unless the name may mean another VM.
 """
 
 from __future__ import annotations
@@ -19,19 +20,26 @@ TWIN = "_twin"
 """The label for the VM of the twin; see `twin_label`."""
 _PAIR = "_twin_id"
 """The label that tells the twins of two commands apart. Stored jobs can lack it."""
+_ROLE = "_twin_role"
+"""The label that is "main" or "twin". If stored jobs lack it, the main job is on the UUID."""
 _EXACT_NAME = "_twin_name"
-"""The main job's label for a name that `TWIN` cannot hold, or that looks like a main job's VM.
+"""The label of the UUID's job for a name that `TWIN` cannot hold.
 
 Each byte of the name is stored as one letter from U+0100 on, so that every name fits in a label.
 """
 
 
-def labels_of_twins(name: str, uuid: str, pair: str) -> tuple[dict[str, str], dict[str, str]]:
+def labels_of_twins(
+    name: str, uuid: str, pair: str, *, main: str
+) -> tuple[dict[str, str], dict[str, str]]:
     """Return the labels of the jobs on ``name`` and on ``uuid``. ``pair`` is a unique id."""
-    main = {TWIN: twin_label(name), _PAIR: pair}
-    if twin_in(main) != name or main_vm_in(main):
-        main[_EXACT_NAME] = "".join(chr(0x100 + byte) for byte in name.encode())
-    return {TWIN: uuid, _PAIR: pair}, main
+    on_name, on_uuid = (
+        {TWIN: twin_label(other), _PAIR: pair, _ROLE: "twin" if other == main else "main"}
+        for other in (uuid, name)
+    )
+    if twin_in(on_uuid) != name:
+        on_uuid[_EXACT_NAME] = "".join(chr(0x100 + byte) for byte in name.encode())
+    return on_name, on_uuid
 
 
 def twin_label(vm: str) -> str:
@@ -48,9 +56,11 @@ def twin_in(labels: Mapping[str, str]) -> str:
 
 
 def main_vm_in(labels: Mapping[str, str]) -> str:
-    """Return the guest's UUID if these are the labels of a job on its name, or else ""."""
+    """Return the VM of the main job if these are the labels of its twin, or else ""."""
+    if role := labels.get(_ROLE):
+        return twin_in(labels) if role == "twin" else ""
     label = labels.get(TWIN, "")
-    return label if canonical_uuid(label) == label and _EXACT_NAME not in labels else ""
+    return label if canonical_uuid(label) == label else ""
 
 
 def is_twin(vm: str, labels: Mapping[str, str], other: Mapping[str, str]) -> bool:
@@ -64,5 +74,5 @@ def is_twin(vm: str, labels: Mapping[str, str], other: Mapping[str, str]) -> boo
 def keep_twin(old: msgspec.Raw, new: msgspec.Raw) -> msgspec.Raw:
     """Return the extension data ``new``, with the labels of ``old`` that refer to a twin."""
     labels = decode_labels(old)
-    kept = {key: labels[key] for key in (TWIN, _PAIR, _EXACT_NAME) if key in labels}
+    kept = {key: labels[key] for key in (TWIN, _PAIR, _ROLE, _EXACT_NAME) if key in labels}
     return with_labels(new, decode_labels(new) | kept) if kept else new

@@ -90,8 +90,10 @@ from distjob import BackendUnavailable
 from distjob.cli import main
 from distjob.placement import twin_jobs
 
-def status(state, name):
-    raise BackendUnavailable("no answer")
+def status(state, name, read=twin_jobs.status):
+    if name == "web-1":
+        raise BackendUnavailable("no answer")
+    return read(state, name)
 
 twin_jobs.status = status
 sys.argv[1:] = [ARGUMENTS[0], {UUID!r}, *ARGUMENTS[1:]]
@@ -420,6 +422,22 @@ def test_a_guard_refuses_the_fence_of_a_script_after_a_job_on_the_uuid(client, h
         guard.admit(job.vm, job.fence)
         with pytest.raises(StaleToken):
             guard.admit(*result.stdout.split())
+
+
+@pytest.mark.parametrize("kind", ["maintenance", "migration-out"])
+def test_adopt_gets_the_vm_of_the_script_for_digits_of_another_platform(client, kind) -> None:
+    vm, script = "3" * 32, ("--", "sh", "-c", "echo $DISTJOB_VM; exit 1")
+    options = "--literal", "--async", kind, "--on-owner-loss", "orphan"
+    assert process("run", vm, *options, *script, capture_output=True).stdout == f"{vm}\n"
+    assert process("adopt", vm, kind, *script, capture_output=True).stdout == f"{vm}\n"
+    assert {*busy(client)} == {vm, str(uuid.UUID(vm))}
+    assert (invoke("discard", vm).exit_code, busy(client)) == (0, [])
+
+
+def test_run_refuses_two_other_names_of_one_guest(client, host) -> None:
+    result = invoke("run", "web-1", f"{{{UUID}}}", "--job", "modify", "--", "true")
+    assert result.exit_code
+    assert "give only one of them" in result.stderr
 
 
 def test_a_stored_job_under_a_spelling_takes_precedence(client: Client) -> None:
