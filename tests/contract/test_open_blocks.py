@@ -10,6 +10,7 @@ from contextlib import suppress
 import pytest
 
 from distjob import Client, ClientClosed
+from distjob.drivers.aio import _keepers
 from support.sessions import shorten_intervals
 from support.wait import until
 from tools.replay import EVENT_TIMEOUT
@@ -60,6 +61,7 @@ def test_closed_client_renews_its_session_until_the_block_is_left(clients, monke
     assert entered.wait(EVENT_TIMEOUT)
     state, renewals = jobs._state, count_renewals(jobs._store, monkeypatch)
     shorten_intervals(jobs)
+    earlier_keepers = set(_keepers)
 
     try:
         jobs.close() if isinstance(jobs, Client) else jobs.apply(lambda client: client.close())
@@ -71,4 +73,4 @@ def test_closed_client_renews_its_session_until_the_block_is_left(clients, monke
         may_exit.set()
 
     other.begin("vm", "modify", limits={"pool": 1}, wait=EVENT_TIMEOUT).end()
-    until(lambda: state.store_closed)
+    until(lambda: state.store_closed and _keepers <= earlier_keepers)  # the task outlasts the flag
