@@ -113,7 +113,8 @@ def run(scenario):
                 await scenario(jobs, other, change)
             finally:
                 change.finish.set()
-        assert "run_in_executor" not in vars(asyncio.get_running_loop())
+        # A client that has kept a job frees it first, and restores the loop afterwards.
+        await until_async(lambda: "run_in_executor" not in vars(asyncio.get_running_loop()))
 
     asyncio.run(main())
 
