@@ -94,7 +94,7 @@ class Holdings:
 
         ``ended_at`` precedes the commit of the end, so the job never seems to overlap the next.
         """
-        for extension in self._outbox.extensions:
+        for extension in self._outbox.end_observers:
             extension.job_ended(held, ended_at)
         # An interrupted call is repeated. Extensions tolerate that, but hooks may not.
         if not self._outbox.has_hooks or held.end_emitted:

@@ -31,6 +31,16 @@ class Outbox:
         """Set when the callback loop has work."""
         self.extensions: tuple[Extension, ...] = ()
         """The features that observe this client."""
+        self.end_observers: tuple[Extension, ...] = ()
+        """Those that implement `Extension.job_ended`, which is called for every job."""
+
+    def report_to(self, extensions: tuple[Extension, ...]) -> tuple[Extension, ...]:
+        """Set the features that observe this client, and return them."""
+        self.extensions = extensions
+        self.end_observers = tuple(
+            each for each in extensions if type(each).job_ended is not Extension.job_ended
+        )
+        return extensions
 
     def emit(self, event: Event) -> None:
         """Queue an event. Without hooks, queue only the warnings and the signs of an outage.
