@@ -14,6 +14,8 @@ from contextlib import closing, suppress
 import pytest
 
 from distjob import BackendUnavailable, BadRequest, Client, DistjobError, JobCancelled, JobTimeout
+from distjob.aio import AsyncClient
+from distjob.testing.memory import AsyncMemoryStore, MemoryServer, MemoryStore
 from support.situations import S, Situation, assert_result, keeps_vm
 from support.wait import until
 from tools.replay import EVENT_TIMEOUT
@@ -108,13 +110,6 @@ def other_vm_busy(job, other):
         other.begin(busy, "modify", wait=0.01)
 
 
-def change_refused_after_another_timeout(job, other):
-    try:
-        raise TimeoutError("a health check")
-    except TimeoutError:
-        change_refused(job, other)
-
-
 def change_timed_out(job, other):
     with suppress(TimeoutError), job.nested():
         raise TimeoutError
@@ -148,7 +143,6 @@ POINTS = {
     invalid_phase: S.FAILS_BEFORE_ITS_WORK,
     nested_job_timed_out: S.FAILS_BEFORE_ITS_WORK,
     change_refused: S.FIRST_CHANGE_IS_REFUSED,
-    change_refused_after_another_timeout: S.FIRST_CHANGE_IS_REFUSED,
     other_vm_busy: S.FIRST_CHANGE_IS_REFUSED,
     change_timed_out: S.FIRST_CHANGE_TIMES_OUT,
     command_timed_out: S.FIRST_CHANGE_TIMES_OUT,
@@ -285,6 +279,29 @@ def test_cancelled_wait_for_a_nested_job_counts_as_its_timeout(open_store, point
             point(job, jobs)
             job.nested(cancel=cancel)
         assert is_free(jobs, "vm") == free
+
+
+@pytest.mark.parametrize("api", ["blocking", "asyncio"])
+def test_timeout_before_the_job_does_not_turn_a_refusal_into_a_change(api):
+    """This needs a real task: the adapter of the other tests enters blocks in another thread."""
+
+    async def on_asyncio():
+        async with AsyncClient(AsyncMemoryStore(server)) as own:
+            with suppress(Refused):
+                async with own.begin_async("vm", KIND) as job, job.nested():
+                    raise Refused
+
+    server = MemoryServer()
+    with Client(MemoryStore(server)) as jobs:
+        try:
+            raise TimeoutError("a health check")
+        except TimeoutError:
+            if api == "asyncio":
+                asyncio.run(on_asyncio())
+            else:
+                with suppress(Refused), jobs.begin_async("vm", KIND) as job, job.nested():
+                    raise Refused from None
+        assert_result(jobs, "vm", is_kept=keeps_vm(S.FIRST_CHANGE_IS_REFUSED))
 
 
 def test_waiter_is_told_to_check_the_vm_before_a_discard(clients):
