@@ -135,7 +135,7 @@ def test_vms_stay_locked_only_if_they_may_be_half_changed(harness, way, option, 
     stays = keeps_vm(way.situation, option, "run")
     with harness.client() as jobs:
         harness.until(lambda: not any(job.alive and not job.left for job in holders(jobs)))
-        assert sorted(orphan.vm for orphan in jobs.orphans()) == (subject.jobs if stays else [])
+        assert sorted(orphan.vm for orphan in jobs.orphans()) == (subject.reported if stays else [])
         for vm in subject.jobs:
             assert_result(jobs, vm, is_kept=stays)
         if way.stop == "SIGKILL":
