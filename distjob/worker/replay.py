@@ -504,8 +504,11 @@ class Replay:
 
 
 def _is_same(handled: BaseException | None, error: BaseException) -> bool:
-    """Return whether ``error`` is ``handled`` again. ``except*`` raises it in a new group."""
-    return handled is not None and all(_is_among(each, leaves(error)) for each in leaves(handled))
+    """Return whether ``error`` is ``handled`` again, perhaps in a new group or as a timeout."""
+    if handled is None:
+        return False
+    is_timeout = is_cancellation(handled) and isinstance(error, TimeoutError)
+    return is_timeout or all(_is_among(each, leaves(error)) for each in leaves(handled))
 
 
 def _is_among(error: BaseException | None, errors: Iterable[BaseException]) -> bool:
