@@ -29,7 +29,7 @@ class PendingCleanup(NamedTuple):
     may_orphan: bool
     """The ticket's async job becomes an orphan if the session ends first."""
     cause: str | None = None
-    """What the detach stores; see `HeldJob.cause`."""
+    """The reason that is stored if the job is detached; see `HeldJob.cause`."""
     on_removed: tuple[Callable[[], None], ...] = ()
     """See `Cleanup.after_removal`."""
 

@@ -32,7 +32,7 @@ class Outbox:
         self.extensions: tuple[Extension, ...] = ()
         """The features that observe this client."""
         self.end_observers: tuple[Extension, ...] = ()
-        """Those that implement `Extension.job_ended`, which is called for every job."""
+        """The features that implement `Extension.job_ended`, which is called for every job."""
 
     def report_to(self, extensions: tuple[Extension, ...]) -> tuple[Extension, ...]:
         """Set the features that observe this client, and return them."""
